@@ -201,4 +201,25 @@ mod tests {
             "{appended} appended, {cached} cached"
         );
     }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_refused_direct_write_is_no_error_and_is_not_tried_again() {
+        // Like a file system without direct writes, this file answers `EINVAL`: it accepts only numbers.
+        let refusing = File::options().write(true).open("/proc/self/oom_score_adj");
+        let Ok(file) = refusing else {
+            stentor_harness::skip("/proc isn't writable");
+            return;
+        };
+        let mut direct = DirectFile {
+            file,
+            state: Mutex::default(),
+        };
+        let cached = tempfile::tempfile().unwrap();
+        assert!(!direct.write(&cached, b"frame", 0).unwrap());
+
+        direct.file = cached.try_clone().unwrap();
+        assert!(!direct.write(&cached, b"frame", 0).unwrap());
+        assert_eq!(cached.metadata().unwrap().len(), 0);
+    }
 }

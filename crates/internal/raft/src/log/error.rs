@@ -206,6 +206,8 @@ mod tests {
             error.contains("has reached its limit of ") && error.contains("ulimit -n"),
             "{error}"
         );
+        let error = LogError::Exhausted(Errno::NFILE.into()).to_string();
+        assert!(error.contains("fs.file-max"), "{error}");
         assert!(
             ![Errno::IO, Errno::ROFS, Errno::FBIG, Errno::NOENT]
                 .into_iter()

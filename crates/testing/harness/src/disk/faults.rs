@@ -26,8 +26,14 @@ impl FaultyDisk {
             content.crash(random);
         }
 
+        state.read_faults.0.clear();
         state.write_faults.0.clear();
         state.sync_faults.0.clear();
+    }
+
+    /// Makes a read fail after `after` successful ones.
+    pub fn fail_read(&self, after: u64, kind: io::ErrorKind) {
+        self.state.lock().read_faults.0.push_back((after, kind));
     }
 
     /// Makes a write or a change of a name fail after `after` successful ones. A failing write still writes half of its
@@ -48,6 +54,7 @@ impl FaultyDisk {
             .write_faults
             .0
             .drain(..)
+            .chain(state.read_faults.0.drain(..))
             .chain(state.sync_faults.0.drain(..))
             .count()
     }

@@ -41,6 +41,7 @@ struct FileSystem {
     /// Names after a crash, without any of the changes below.
     durable_names: BTreeMap<String, u64>,
     unsynced: Vec<DirectoryChange>,
+    read_faults: PlannedFailures,
     write_faults: PlannedFailures,
     sync_faults: PlannedFailures,
     capacity: Option<u64>,
@@ -398,6 +399,10 @@ impl log::LogDiskFile for File {
             const EIO: i32 = 5;
             return Err(io::Error::from_raw_os_error(EIO));
         }
+        if !self.is_end_marker {
+            state.read_faults.next()?;
+        }
+
         let bytes = &state.content(self.file)?.bytes;
         let there = usize::try_from(offset)
             .ok()

@@ -1,14 +1,15 @@
 //! Damages logs in every way, after each way of stopping.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use stentor_harness::disk::FaultyDisk;
 
 use super::super::files::segment_name;
-use super::super::format::{FIRST_FRAME, SECTOR};
+use super::super::format::{self, FIRST_FRAME, FrameKind, NUMBER_END, SECTOR, SegmentHeader};
 use super::super::{
     Durability, END_MARKER, Log, LogDisk as _, LogError, LogOptions, LogPosition, RaftLogEntry,
-    SalvagedLog,
+    ReadError, SalvagedLog,
 };
 use super::{ChangeGenerator, Content};
 
@@ -222,6 +223,108 @@ fn a_diverged_copy_is_detected() {
     }
     disk.replace_directory(&fork);
     open(&disk).unwrap_err();
+}
+
+/// Changes the header of a segment, and gives it the right checksum.
+fn forge_header(disk: &FaultyDisk, name: &str, change: fn(&mut SegmentHeader)) {
+    let mut segment = disk.contents(name).unwrap();
+    let mut header = SegmentHeader::decode(&segment).unwrap();
+    change(&mut header);
+    segment[..FIRST_FRAME].copy_from_slice(&header.encode());
+    disk.put(name, segment);
+}
+
+#[test]
+fn a_header_that_contradicts_the_previous_segment_is_refused() {
+    let (disk, ..) = three_segments(OPTIONS);
+    let changes: [fn(&mut SegmentHeader); 4] = [
+        |header| header.epoch -= 1,
+        |header| header.start.index += 1,
+        |header| header.last.term += 1,
+        |header| header.hard_state.vote += 1,
+    ];
+    for (nth, change) in changes.into_iter().enumerate() {
+        let forged = disk.copy();
+        forge_header(&forged, &segment_name(2), change);
+        assert_eq!(
+            open(&forged).map(drop),
+            Err(segment_name(2)),
+            "change {nth}"
+        );
+    }
+}
+
+#[test]
+fn a_header_with_impossible_numbers_is_refused() {
+    let (disk, ..) = three_segments(OPTIONS);
+    let changes: [fn(&mut SegmentHeader); 4] = [
+        |header| header.first_sequence = 0,
+        |header| header.epoch = NUMBER_END,
+        |header| header.last.index = NUMBER_END,
+        |header| header.start.index = header.last.index + 1,
+    ];
+    for (nth, change) in changes.into_iter().enumerate() {
+        let forged = disk.copy();
+        forge_header(&forged, &segment_name(1), change);
+
+        let segment = forged.contents(&segment_name(1)).unwrap();
+        assert!(SegmentHeader::decode(&segment).is_err(), "change {nth}");
+        assert_eq!(
+            open(&forged).map(drop),
+            Err(segment_name(1)),
+            "change {nth}"
+        );
+    }
+}
+
+/// Such frames have the right checksum, so only a bug can have written them.
+#[test]
+fn a_frame_that_contradicts_the_log_is_refused() {
+    let append_of = |index| {
+        let mut payload = Vec::new();
+        format::put_entries(&mut payload, None, index, &[entry(1, index)]);
+        (FrameKind::Entries, payload)
+    };
+    let purge_to = |term, index| {
+        let mut payload = Vec::new();
+        format::put_position(&mut payload, LogPosition { term, index });
+        (FrameKind::Purge, payload)
+    };
+
+    // The kind follows the flags, the count, the first index and the term.
+    let mut unknown_kind = append_of(7);
+    unknown_kind.1[24] = 3;
+
+    // Each log has one entry after its start.
+    let highest = NUMBER_END - 1;
+    for (what, start, (kind, payload), is_valid) in [
+        ("the next entry", 5, append_of(7), true),
+        ("an entry after a gap", 5, append_of(8), false),
+        ("a purged entry", 5, append_of(5), false),
+        ("an unknown kind of entry", 5, unknown_kind, false),
+        ("the highest index", highest - 1, append_of(highest), true),
+        (
+            "too high an index",
+            highest - 1,
+            append_of(highest + 1),
+            false,
+        ),
+        ("a purge", 5, purge_to(1, 6), true),
+        ("a purge in another term", 5, purge_to(2, 6), false),
+        ("a purge beyond the end", 5, purge_to(1, 7), false),
+    ] {
+        let disk = FaultyDisk::new();
+        let start = LogPosition {
+            term: 1,
+            index: start,
+        };
+        let mut log = Log::create(Arc::new(disk.clone()), start, OPTIONS).unwrap();
+        append(&mut log, 1);
+
+        log.write(kind, Durability::Synced, |out| out.extend(payload))
+            .unwrap();
+        assert_eq!(open(&disk).is_ok(), is_valid, "{what}");
+    }
 }
 
 #[test]
@@ -450,6 +553,134 @@ fn entries_of_different_leaders_are_not_joined_across_damage() {
 }
 
 #[test]
+fn the_oldest_readable_header_identifies_a_log_without_an_end_marker() {
+    let (disk, log, _) = three_segments(OPTIONS);
+    let (other, ..) = three_segments(OPTIONS);
+    let entries = Content::of(&log).unwrap().entries;
+    let [first, second] = [2, 3].map(|segment| log.lock().index.last_before(segment) as usize);
+
+    assert!(disk.delete(END_MARKER));
+    assert!(disk.zero(&segment_name(1), 0..FIRST_FRAME as u64));
+    disk.put(&segment_name(3), other.contents(&segment_name(3)).unwrap());
+
+    let after = entries[first - 1].position;
+    assert!(salvaged(&disk, None, after) == entries[first..second]);
+}
+
+#[test]
+fn entries_that_follow_another_entry_at_the_position_are_not_salvaged() {
+    let disk = FaultyDisk::new();
+    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
+    log.append(None, &[entry(1, 1), entry(3, 2)], Durability::Synced)
+        .unwrap();
+
+    let after = |term| LogPosition { term, index: 1 };
+    assert!(salvaged(&disk, None, after(1)) == [entry(3, 2)]);
+    assert!(salvaged(&disk, None, after(2)).is_empty());
+}
+
+#[test]
+fn frames_discarded_after_a_crash_are_not_salvaged() {
+    let disk = FaultyDisk::new();
+    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
+    let from = log.end;
+    log.append(None, &[entry(1, 1)], Durability::Buffered)
+        .unwrap();
+    let to = log.end;
+    for index in 2..=3 {
+        log.append(None, &[entry(1, index)], Durability::Buffered)
+            .unwrap();
+    }
+
+    // The first frame is lost. Its replacement is shorter, so the others stay in the file.
+    assert!(disk.zero(&segment_name(1), from..to));
+    let mut log = open(&disk).unwrap();
+    let short = [RaftLogEntry {
+        data: "short".into(),
+        ..entry(1, 1)
+    }];
+    log.append(None, &short, Durability::Synced).unwrap();
+    assert!(log.end <= to);
+
+    assert!(salvaged(&disk, None, LogPosition::default()) == short);
+}
+
+#[test]
+fn salvaged_entries_are_verified_when_they_are_read() {
+    let (disk, log, _) = three_segments(OPTIONS);
+    let salvaged = SalvagedLog::find(&disk, None, LogPosition::default()).unwrap();
+
+    disk.fail_read(0, io::ErrorKind::TimedOut);
+    let failed = salvaged.entries(1);
+    assert!(matches!(failed, Err(ReadError::Io { .. })), "{failed:?}");
+    assert!(salvaged.entries(1).unwrap() == [entry(1, 1)]);
+
+    let (location, _) = log.lock().index.find(1).unwrap();
+    assert!(disk.flip(&segment_name(1), location.offset + 200, 1));
+    let damaged = salvaged.entries(1);
+    assert!(
+        matches!(damaged, Err(ReadError::Corrupt { .. })),
+        "{damaged:?}"
+    );
+}
+
+/// A member gives up a damaged log, but after another error it only needs to try again.
+#[test]
+fn a_failed_read_while_opening_is_neither_damage_nor_the_end_of_the_log() {
+    let (whole, _, copies) = three_segments(OPTIONS);
+    // With a single segment and no end marker, only the content shows whether there is a log.
+    let single = &copies[1];
+    assert!(single.delete(END_MARKER));
+
+    for (disk, reads) in [(&whole, 6), (single, 3)] {
+        let before = files(disk);
+        for after in 0..reads {
+            disk.fail_read(after, io::ErrorKind::TimedOut);
+            let failed = Log::open(Arc::new(disk.clone()), OPTIONS);
+            assert!(
+                matches!(failed, Err(LogError::Io { action: "read", .. })),
+                "read {after}: {failed:?}"
+            );
+            assert!(files(disk) == before, "files were changed");
+        }
+        open(disk).unwrap();
+    }
+}
+
+#[test]
+fn a_failed_read_of_entries_is_not_damage() {
+    let (disk, log, _) = three_segments(OPTIONS);
+    disk.fail_read(0, io::ErrorKind::TimedOut);
+
+    let failed = log.entries(1, 2, 0);
+    assert!(
+        matches!(&failed, Err(ReadError::Io { file, .. }) if *file == segment_name(1)),
+        "{failed:?}"
+    );
+    assert!(log.entries(1, 2, 0).unwrap() == [entry(1, 1)]);
+}
+
+#[test]
+fn reads_detect_a_valid_frame_in_the_place_of_another() {
+    let (disk, mut log, _) = three_segments(OPTIONS);
+    let name = log.current.name();
+
+    // The copy has the frame of an opening where the log has its next entry.
+    let fork = disk.copy();
+    open(&fork).unwrap();
+    append(&mut log, 1);
+    let file = disk.open(&name).unwrap();
+    file.write(&fork.contents(&name).unwrap(), 0).unwrap();
+
+    let last = log.last().index;
+    let damaged = log.entries(last, last + 1, 0);
+    assert!(
+        matches!(damaged, Err(ReadError::Corrupt { .. })),
+        "{damaged:?}"
+    );
+}
+
+#[test]
 fn reads_detect_corruption_of_an_open_log() {
     let (disk, whole) = log(5, Durability::Synced);
     let log = Log::open(Arc::new(disk.clone()), OPTIONS).unwrap().unwrap();
@@ -459,7 +690,7 @@ fn reads_detect_corruption_of_an_open_log() {
             assert!(disk.flip(&name, offset, 4));
             match Content::of(&log) {
                 Ok(found) => assert_eq!(found, whole),
-                Err(super::ReadError::Corrupt { file, .. }) => {
+                Err(ReadError::Corrupt { file, .. }) => {
                     assert_eq!(file, name);
                     refused += 1;
                 }

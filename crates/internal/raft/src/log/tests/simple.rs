@@ -1,16 +1,19 @@
 //! Tests of single features.
 
-use std::io;
 use std::sync::Arc;
+use std::{fs, io};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 
+use super::super::files::segment_name;
+use super::super::format::NUMBER_END;
+use super::super::memory::MemoryLogDisk;
 use super::super::{
-    Durability, HardState, Log, LogDisk as _, LogError, LogOptions, LogPosition, RaftLogEntry,
-    ReadError, ReadOnlyLog, Unavailable,
+    Durability, END_MARKER, HardState, Log, LogDisk as _, LogError, LogOptions, LogPosition,
+    RaftLogEntry, ReadError, ReadOnlyLog, SystemDisk, Unavailable,
 };
 use super::Content;
 
@@ -19,6 +22,12 @@ const SMALL: LogOptions = LogOptions {
     cached_bytes: 0,
     preallocation_bytes: 2 << 10,
     keeps_purged: false,
+};
+
+/// The first position whose index a log can't store.
+const TOO_HIGH: LogPosition = LogPosition {
+    term: 1,
+    index: NUMBER_END,
 };
 
 fn entry(term: u64, index: u64, bytes: usize) -> RaftLogEntry {
@@ -138,6 +147,20 @@ fn purging_the_excess_keeps_the_newest_bytes() {
 }
 
 #[test]
+fn all_entries_are_excess_if_the_newest_bytes_contain_none() {
+    let (_disk, mut log) = created(SMALL);
+    append(&mut log, 1, 1, 10).unwrap();
+    append(&mut log, 1, 2, 10).unwrap();
+    while log.current.number < 3 {
+        log.append(Some(HardState::default()), &[], Durability::Synced)
+            .unwrap();
+    }
+
+    assert_eq!(log.excess(SMALL.segment_bytes), 2);
+    assert_eq!(log.excess(2 * SMALL.segment_bytes), 0);
+}
+
+#[test]
 fn purged_entries_can_be_read_if_their_files_are_kept() {
     let keeping = LogOptions {
         keeps_purged: true,
@@ -243,9 +266,70 @@ fn invalid_calls_change_nothing() {
         Err(LogError::Misplaced { index: 4, .. })
     ));
 
+    let refused = log.reset(TOO_HIGH, HardState::default());
+    assert!(
+        matches!(
+            refused,
+            Err(LogError::Misplaced {
+                index: NUMBER_END,
+                ..
+            })
+        ),
+        "{refused:?}"
+    );
+
+    // Recovery would take a frame of this size for damage. The entries share their data.
+    let data = Bytes::from(vec![0; 1 << 20]);
+    let gibibyte: Vec<_> = (4..4 + 1_024)
+        .map(|index| RaftLogEntry {
+            data: data.clone(),
+            ..entry(1, index, 0)
+        })
+        .collect();
+    let refused = log.append(None, &gibibyte, Durability::Synced);
+    assert!(
+        matches!(refused, Err(LogError::TooLarge { .. })),
+        "{refused:?}"
+    );
+
     let before = Content::of(&log).unwrap();
+    assert_eq!(before.entries, [entry(1, 2, 1), entry(1, 3, 1)]);
     drop(log);
     assert_eq!(Content::of(&reopened(&disk)).unwrap(), before);
+}
+
+#[test]
+fn no_log_is_created_at_an_index_that_it_cannot_store() {
+    let disk = Arc::new(FaultyDisk::new());
+    let refused = Log::create(disk.clone(), TOO_HIGH, SMALL);
+    assert!(
+        matches!(
+            refused,
+            Err(LogError::Misplaced {
+                index: NUMBER_END,
+                ..
+            })
+        ),
+        "{refused:?}"
+    );
+    assert!(ReadOnlyLog::open(disk).unwrap().is_none());
+}
+
+#[test]
+fn an_empty_append_writes_nothing_but_can_sync_earlier_ones() {
+    for (durability, survivor) in [(Durability::Buffered, 0), (Durability::Synced, 1)] {
+        let (disk, mut log) = created(SMALL);
+        log.append(None, &[entry(1, 1, 10)], Durability::Buffered)
+            .unwrap();
+
+        let writes = disk.writes();
+        log.append(None, &[], durability).unwrap();
+        assert_eq!(disk.writes(), writes);
+
+        // Loses everything that is not synced.
+        disk.crash(&mut || 0);
+        assert_eq!(reopened(&disk).last().index, survivor, "{durability:?}");
+    }
 }
 
 #[test]
@@ -406,6 +490,40 @@ fn a_log_fails_if_an_unfinished_segment_may_come_back() {
     );
 }
 
+#[test]
+fn a_segment_without_a_header_is_harmless_if_it_cannot_be_removed() {
+    let (disk, mut log) = created(SMALL);
+    append(&mut log, 1, 1, 5_000).unwrap();
+
+    // Filling the new file with zeros fails, and so does its removal.
+    disk.fail_write(1, io::ErrorKind::StorageFull);
+    disk.fail_write(0, io::ErrorKind::StorageFull);
+    let refused = append(&mut log, 1, 2, 5_000);
+    assert!(
+        matches!(refused, Err(LogError::Exhausted(_))),
+        "{refused:?}"
+    );
+    assert!(disk.contents(&segment_name(2)).is_some());
+
+    append(&mut log, 1, 2, 1).unwrap();
+    drop(log);
+    assert_eq!(reopened(&disk).last().index, 2);
+    assert!(disk.contents(&segment_name(2)).is_none());
+}
+
+#[test]
+fn opening_removes_all_but_two_spare_files() {
+    let (disk, log) = created(SMALL);
+    let bytes = log.bytes();
+    drop(log);
+    for number in 2..=5 {
+        disk.put(&format!("{number:016x}.spare"), vec![0; 100]);
+    }
+
+    assert_eq!(reopened(&disk).bytes(), bytes + 200);
+    assert_eq!(disk.list().unwrap().len(), 3);
+}
+
 /// Two crashes interrupt the start of the same segment, in the same spare file. The header of the first attempt would
 /// end the log before the appends in between.
 #[test]
@@ -433,11 +551,11 @@ fn a_spare_file_does_not_hide_later_appends() {
 fn newer_log_versions_are_refused() {
     let (disk, log) = created(SMALL);
     drop(log);
-    let name = super::super::files::segment_name(1);
+    let name = segment_name(1);
     let mut segment = disk.contents(&name).unwrap();
     segment[8] = 2;
     disk.put(&name, super::super::parse::with_right_checksums(&segment));
-    assert!(disk.delete(super::super::END_MARKER));
+    assert!(disk.delete(END_MARKER));
     let refused = Log::open(Arc::new(disk), SMALL).map(drop);
     assert!(
         matches!(
@@ -450,4 +568,57 @@ fn newer_log_versions_are_refused() {
         ),
         "{refused:?}"
     );
+}
+
+#[test]
+fn a_file_that_cannot_be_opened_is_not_taken_for_a_missing_one() {
+    for name in [END_MARKER, &segment_name(1)] {
+        let folder = tempfile::tempdir().unwrap();
+        // Permissions wouldn't stop root, but nobody can open a directory for writing.
+        fs::create_dir(folder.path().join(name)).unwrap();
+        let disk = SystemDisk::new(folder.path(), folder.path()).unwrap();
+
+        let refused = Log::open(Arc::new(disk), SMALL);
+        assert!(
+            matches!(&refused, Err(LogError::Io { action: "open", file, .. }) if file == name),
+            "{refused:?}"
+        );
+    }
+}
+
+#[test]
+fn a_log_is_not_used_without_an_end_marker() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = SystemDisk::new(folder.path(), folder.path().join("missing")).unwrap();
+
+    let refused = Log::create(Arc::new(disk), LogPosition::default(), SMALL);
+    assert!(
+        matches!(&refused, Err(LogError::Io { file, .. }) if file == END_MARKER),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn a_file_without_direct_writes_does_not_claim_to_have_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = SystemDisk::new(folder.path(), folder.path()).unwrap();
+    // This is the only file that has no direct writes on any file system.
+    let file = disk.create_end_marker().unwrap();
+
+    assert!(!file.write_through(b"frame", 0).unwrap());
+    assert_eq!(file.bytes().unwrap(), 0);
+}
+
+#[test]
+fn a_disk_in_memory_refuses_taken_and_unknown_names() {
+    let disk = MemoryLogDisk::new();
+    let file = disk.create("taken").unwrap();
+    file.write(b"data", 0).unwrap();
+
+    let taken = disk.create("taken").unwrap_err();
+    assert_eq!(taken.kind(), io::ErrorKind::AlreadyExists);
+    assert_eq!(disk.open("taken").unwrap().bytes().unwrap(), 4);
+
+    let unknown = disk.remove("unknown").unwrap_err();
+    assert_eq!(unknown.kind(), io::ErrorKind::NotFound);
 }
