@@ -14,6 +14,9 @@ use super::index::{FrameLocation, Index, IndexedEntry};
 use super::read::corrupt;
 use super::{LogError, LogPosition, RaftLogEntry, ReadError};
 
+/// Stands for the term of an entry that wasn't found. No leader has this term.
+const UNKNOWN_TERM: u64 = 0;
+
 /// The entries that follow a given position without a gap, in a log that may be damaged. Damage before that position
 /// doesn't matter. Changes no file.
 ///
@@ -88,7 +91,8 @@ impl SalvagedLog {
     /// leader may have overwritten them before that position was reached.
     fn continues_position(&self) -> bool {
         let LogPosition { term, index } = self.after;
-        if index > self.index.start().index && self.index.term(index) != Ok(term) {
+        let found = self.index.term(index);
+        if found != Ok(term) && found != Ok(UNKNOWN_TERM) {
             return false;
         }
         self.index.term(index + 1).is_ok_and(|next| next >= term)
@@ -138,10 +142,14 @@ impl SalvagedLog {
         self.end = previous_index.saturating_add(entries.len() as u64);
 
         if previous_index <= self.after.index {
-            // These entries overwrite everything found so far. The term of the entry before them is unknown,
-            // so 0 is a placeholder.
+            // Nothing that was found so far is needed any more, except for the term of the entry before these. After
+            // a gap, that entry may have been overwritten.
+            let term = match self.index.term(previous_index) {
+                Ok(term) if !self.has_gap => term,
+                _ => UNKNOWN_TERM,
+            };
             self.index.reset(LogPosition {
-                term: 0,
+                term,
                 index: previous_index,
             });
         } else if !self.can_append(first) {

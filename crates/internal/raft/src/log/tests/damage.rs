@@ -569,14 +569,17 @@ fn the_oldest_readable_header_identifies_a_log_without_an_end_marker() {
 
 #[test]
 fn entries_that_follow_another_entry_at_the_position_are_not_salvaged() {
-    let disk = FaultyDisk::new();
-    let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
-    log.append(None, &[entry(1, 1), entry(3, 2)], Durability::Synced)
-        .unwrap();
+    for entries_per_frame in [2, 1] {
+        let disk = FaultyDisk::new();
+        let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
+        for frame in [entry(1, 1), entry(3, 2)].chunks(entries_per_frame) {
+            log.append(None, frame, Durability::Synced).unwrap();
+        }
 
-    let after = |term| LogPosition { term, index: 1 };
-    assert!(salvaged(&disk, None, after(1)) == [entry(3, 2)]);
-    assert!(salvaged(&disk, None, after(2)).is_empty());
+        let after = |term| LogPosition { term, index: 1 };
+        assert!(salvaged(&disk, None, after(1)) == [entry(3, 2)]);
+        assert!(salvaged(&disk, None, after(2)).is_empty());
+    }
 }
 
 #[test]
