@@ -58,6 +58,12 @@ impl HeldHistory {
         }
     }
 
+    /// Returns whether reading is pointless until the hub reports a new tip; see [`HeldHistory::exhausted_at`].
+    pub(super) fn is_exhausted(&self, tip: StoreRevisions) -> bool {
+        // The older store may have reached the same tip since.
+        self.exhausted_at == Some(tip) && self.hub.history.view().revision() < tip.revision
+    }
+
     /// Returns a chunk with the next changes of an unsynced watcher. If the chunk isn't in memory, the `Err` is the
     /// read that fetches it.
     pub(super) fn for_unsynced(

@@ -504,7 +504,7 @@ impl Core {
         }
 
         // 4. Progress notifications and events, unless the stream waits for history.
-        if self.held_history.is_reading || self.held_history.exhausted_at == Some(tip) {
+        if self.held_history.is_reading || self.held_history.is_exhausted(tip) {
             return Ok(StepOutcome::Idle);
         }
         self.send_progress_or_events(shared, tip, out)
@@ -610,11 +610,11 @@ impl Core {
                 (Ok(prev_kvs), _) => self.held_history.hold_prev_kvs(chunk, prev_kvs),
                 (Err(failure), Some(watcher)) => self.read_failed(shared, watcher, failure),
                 // The pairs were read for a large response that has begun, and can't be withdrawn.
-                (Err(_), None) => self.output.fail(StreamError::IncompleteResponse),
+                (Err(failure), None) => self.large_response_failed(&failure),
             },
             ReadResult::Excerpt(result) => match result {
                 Ok(excerpt) => self.held_history.excerpt = Some(excerpt),
-                Err(_) => self.output.fail(StreamError::IncompleteResponse),
+                Err(failure) => self.large_response_failed(&failure),
             },
         }
 
@@ -647,6 +647,19 @@ impl Core {
             ReadFailure::Failed(reason) => self.cancel_failed(shared, watcher.id, reason),
             ReadFailure::Unavailable => self.output.closing = Some(StreamError::Storage),
         }
+    }
+
+    /// Ends the stream, because the rest of a response that has begun can't be read.
+    fn large_response_failed(&mut self, failure: &ReadFailure) {
+        let error = match failure {
+            ReadFailure::Compacted => StreamError::IncompleteResponse,
+            ReadFailure::Unavailable => StreamError::Storage,
+            ReadFailure::Failed(reason) => {
+                tracing::warn!(%reason, "can't read the rest of a response: ending its stream");
+                StreamError::Storage
+            }
+        };
+        self.output.fail(error);
     }
 
     fn cancel_compacted(&mut self, shared: &SharedStream, id: i64, compacted: Revision) {
