@@ -157,10 +157,10 @@ impl HistoryRead {
     pub fn is_quick(&self) -> bool {
         match &*self.request {
             ReadRequest::Survey(request) if request.unfinished.is_none() => {
-                match self.hub.history.view().store() {
-                    Some(view) => !view.has_large_tombstones(request.from),
-                    None => true,
-                }
+                let history = self.hub.history.view();
+                history
+                    .store()
+                    .is_none_or(|view| !view.has_large_tombstones(request.from))
             }
             // Reads for large responses (no `watcher`) may have large pairs, and reads of the archive may block while
             // it is being closed.

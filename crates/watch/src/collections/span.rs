@@ -130,10 +130,7 @@ fn is_prefix(start: &[u8], end: &[u8]) -> bool {
     let Some(at) = last_incrementable(start) else {
         return false;
     };
-    let Some((last, before_last)) = end.split_last() else {
-        return false;
-    };
-    *before_last == start[..at] && *last == start[at] + 1
+    end.strip_suffix(&[start[at] + 1]) == Some(&start[..at])
 }
 
 /// Returns the position of the last byte below `0xff`. The end of a prefix is the prefix up to this byte, incremented.

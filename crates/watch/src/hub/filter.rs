@@ -706,4 +706,70 @@ mod tests {
         assert!(streams(&filter, key.as_bytes()).is_empty());
         assert!(filter.lengths.read().0.is_empty() && filter.intervals.read().streams.is_empty());
     }
+
+    #[test]
+    fn the_cover_of_many_intervals_grows_with_each_further_one() {
+        let filter = Filter::default();
+        let stream = StreamId(0);
+        let mut ranges: Vec<_> = (0..=MAX_INTERVALS)
+            .map(|n| KeyInterval::interval(format!("m{n:03}"), "n"))
+            .collect();
+        ranges.push(KeyInterval::interval("c", "e"));
+        ranges.push(KeyInterval::interval("p", "r"));
+        ranges.push(KeyInterval::from_key("x"));
+
+        for range in &ranges {
+            filter.add(stream, &Span::of(range));
+            assert_eq!(streams(&filter, range.start()), [0].into(), "{range:?}");
+        }
+        let counts = ["a", "d", "m5", "q", "zz"].map(|key| streams(&filter, key.as_bytes()).len());
+        assert_eq!(counts, [0, 1, 1, 1, 1]);
+
+        for range in &ranges {
+            filter.remove(stream, &Span::of(range)).unwrap();
+        }
+        assert!(streams(&filter, b"m5").is_empty());
+    }
+
+    #[test]
+    fn removing_a_prefix_that_is_indexed_as_an_interval_spares_other_streams() {
+        let prefix = |len: usize| Span::of(&KeyInterval::prefix("k".repeat(len)));
+        let long = prefix(MAX_LENGTHS + 1);
+
+        for others in [BTreeSet::from([2]), BTreeSet::from([2, 3])] {
+            let filter = Filter::default();
+            for len in 1..=MAX_LENGTHS {
+                filter.add(StreamId(0), &prefix(len));
+            }
+            filter.add(StreamId(1), &long);
+
+            // With the lengths free again, the same prefix is indexed by its hash.
+            for len in 1..=MAX_LENGTHS {
+                filter.remove(StreamId(0), &prefix(len)).unwrap();
+            }
+            for other in &others {
+                filter.add(StreamId(*other), &long);
+            }
+
+            filter.remove(StreamId(1), &long).unwrap();
+            assert_eq!(streams(&filter, long.start()), others);
+        }
+    }
+
+    #[test]
+    fn ranges_of_a_stream_with_the_same_hash_are_removed_one_by_one() {
+        const HASH: u32 = 7;
+        let integrity = Integrity::default();
+        let mut shard = Shard::default();
+        shard.add(HASH, StreamId(0), &integrity);
+        shard.add(HASH, StreamId(0), &integrity);
+
+        for remains in [true, false] {
+            assert!(shard.remove(HASH, StreamId(0)));
+
+            let mut is_found = false;
+            shard.find(HASH, || true, &integrity, &mut |_| is_found = true);
+            assert_eq!(is_found, remains);
+        }
+    }
 }

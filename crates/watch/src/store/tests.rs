@@ -1,8 +1,13 @@
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use futures_core::{FusedStream, Stream};
+use stentor_mvcc::ChangeId;
+use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_proto::kv::LeaseId;
 
@@ -13,6 +18,34 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn store() -> WatchableStore {
     WatchableStore::in_memory().unwrap()
+}
+
+/// Opens a store without a cache of pairs, so that its reads reach the disk.
+fn open(disk: &Disk) -> WatchableStore {
+    let mut options = stentor_mvcc::Options::default();
+    options.cache_bytes = 0;
+    WatchableStore::on(MemoryEngine::open(disk).unwrap(), options).unwrap()
+}
+
+/// Damages the first change of a revision.
+fn damage(disk: &Disk, revision: Revision) {
+    disk.damage(Family::History, &ChangeId::from(revision).to_bytes());
+}
+
+struct Wakes(Sender<()>);
+
+impl Wake for Wakes {
+    fn wake(self: Arc<Self>) {
+        let _ = self.0.send(());
+    }
+}
+
+/// Polls a watch once. The receiver gets a message when the task is woken.
+fn poll(watch: &mut Watch) -> (Poll<Option<Result<WatchEvent>>>, Receiver<()>) {
+    let (sender, wakes) = mpsc::channel();
+    let waker = Waker::from(Arc::new(Wakes(sender)));
+    let polled = Pin::new(watch).poll_next(&mut Context::from_waker(&waker));
+    (polled, wakes)
 }
 
 fn next(watch: &mut Watch) -> Result<WatchEvent> {
@@ -216,9 +249,7 @@ fn the_position_passes_only_complete_revisions() {
 #[test]
 fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     let disk = Disk::new();
-    let open =
-        || WatchableStore::on(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
-    let store = open();
+    let store = open(&disk);
     // Each revision is sent in several pieces.
     for _ in 0..20 {
         store
@@ -229,7 +260,7 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     }
 
     drop(store);
-    let store = open();
+    let store = open(&disk);
     let mut watch = store
         .watch(KeyRange::all())
         .from(Revision::ZERO)
@@ -316,13 +347,183 @@ fn compaction_ends_older_watches_and_reclaims_space() {
 #[test]
 fn closing_ends_watches_and_threads() {
     let store = store();
-    let core = std::sync::Arc::downgrade(&store.0.store);
+    let core = Arc::downgrade(&store.0.store);
     let mut watch = store.watch(KeyRange::all());
     let _unpolled = store.watch(KeyRange::all());
     let waiting = thread::spawn(move || (next(&mut watch), watch));
     drop(store);
     assert_eq!(core.strong_count(), 0);
     assert!(matches!(waiting.join().unwrap().0, Err(Error::Closed)));
+}
+
+#[test]
+fn closing_wakes_a_waiting_task() {
+    let store = store();
+    let mut watch = store.watch(KeyRange::all());
+    let (polled, wakes) = poll(&mut watch);
+    assert!(polled.is_pending() && !watch.is_terminated());
+    assert!(wakes.try_recv().is_err());
+
+    drop(store);
+    assert!(wakes.try_recv().is_ok());
+    assert!(matches!(next(&mut watch), Err(Error::Closed)));
+    assert!(watch.is_terminated());
+}
+
+#[test]
+fn a_watch_yields_to_other_tasks_during_a_huge_response() {
+    const BYTES: usize = 42 << 20;
+    let store = store();
+    let mut watch = store.watch(KeyRange::all());
+    assert!(poll(&mut watch).0.is_pending());
+    store.put("k", vec![0; BYTES]).unwrap();
+
+    let (polled, wakes) = poll(&mut watch);
+    assert!(polled.is_pending());
+    assert!(wakes.try_recv().is_ok());
+    assert_eq!(next(&mut watch).unwrap().kv().value().len(), BYTES);
+}
+
+#[test]
+fn a_watch_continues_where_its_list_ends() {
+    let store = store();
+    let listed = store.put("a", "").unwrap();
+    let (listing, mut watch) = store.list_then_watch(KeyRange::all()).unwrap();
+    assert_eq!(listing.pairs(), [store.get("a").unwrap().unwrap()]);
+
+    assert_eq!(store.delete("missing").unwrap().count, 0);
+    assert_eq!(store.delete("a").unwrap().count, 1);
+
+    let event = next(&mut watch).unwrap();
+    assert!(event.is_delete());
+    assert_eq!(event.revision(), listed.next());
+}
+
+#[test]
+fn all_conditions_of_a_transaction_must_hold() {
+    let store = store();
+    store.put("taken", "").unwrap();
+
+    for (names, is_done, count) in [(["b", "taken"], false, 1), (["b", "c"], true, 3)] {
+        let outcome = store
+            .txn()
+            .when(key("a").is_missing())
+            .when_all(names.map(|name| key(name).is_missing()))
+            .then_all(names.map(|name| put(name, "")))
+            .commit()
+            .unwrap();
+        assert_eq!(outcome.is_done(), is_done);
+        assert_eq!(store.count(KeyRange::all()).unwrap(), count);
+    }
+}
+
+#[test]
+fn invalid_requests_are_refused_with_the_reason() {
+    let store = store();
+    let too_many = store.txn().then_all((0..10_001).map(|_| get("a")));
+    let without_value = store.txn().then(put("a", "").ignore_value());
+    let sorted_segment = store
+        .txn()
+        .then(list(KeyRange::segment("a")).oldest_first());
+    let mut empty = store.watch(KeyRange::interval("b", "b"));
+    let mut inverted = store.scan(KeyRange::interval("b", "a"));
+
+    for (error, reason) in [
+        (too_many.commit().err(), "too many operations"),
+        (without_value.commit().err(), "a missing key"),
+        (sorted_segment.commit().err(), "a segment is two ranges"),
+        (next(&mut empty).err(), "the range is empty"),
+        (inverted.next().unwrap().err(), "ends before it begins"),
+    ] {
+        assert!(
+            matches!(error, Some(Error::InvalidArgument(why)) if why.contains(reason)),
+            "{error:?}"
+        );
+    }
+    assert!(inverted.next().is_none());
+}
+
+#[test]
+fn only_revisions_that_the_store_has_can_be_compacted() {
+    let store = store();
+    let last = store.put("k", "").unwrap();
+    store.compact(last).unwrap();
+
+    assert!(matches!(store.compact(last), Err(Error::Compacted { .. })));
+    assert!(matches!(
+        store.compact(last.next()),
+        Err(Error::FutureRevision { .. })
+    ));
+}
+
+#[test]
+fn damage_ends_scans_and_watches_with_an_error() {
+    let disk = Disk::new();
+    let revision = open(&disk).put("k", "").unwrap();
+    let store = open(&disk);
+    damage(&disk, revision);
+
+    let scanned: Vec<_> = store.scan(KeyRange::all()).collect();
+    assert!(matches!(scanned[..], [Err(Error::Storage(_))]));
+
+    let mut watch = store.watch(KeyRange::all()).from(revision);
+    assert!(matches!(next(&mut watch), Err(Error::Storage(_))));
+    assert_eq!(watch.position(), revision.previous());
+}
+
+/// Deletes keys whose values take several reads, and interrupts a watch of that revision after `reads` of them. Returns
+/// the error of the watch. `interrupt` gets the revision of the last put.
+fn error_of_interrupted_watch(
+    reads: usize,
+    interrupt: impl FnOnce(&WatchableStore, &Disk, Revision),
+) -> Error {
+    let disk = Disk::new();
+    let store = open(&disk);
+    for n in 0..30 {
+        store.put(format!("k{n:02}"), vec![0; 100_000]).unwrap();
+    }
+    let last_put = store.revision();
+    store.delete_range(KeyRange::prefix("k")).unwrap();
+    store.put("later", "").unwrap();
+
+    drop(store);
+    let store = open(&disk);
+    let mut watch = store.watch(KeyRange::prefix("k")).after(last_put).prev_kv();
+    for _ in 0..reads {
+        let (polled, wakes) = poll(&mut watch);
+        assert!(polled.is_pending());
+        wakes.recv_timeout(TIMEOUT).unwrap();
+    }
+
+    interrupt(&store, &disk, last_put);
+    let error = next(&mut watch).unwrap_err();
+    assert_eq!(watch.position(), last_put);
+    error
+}
+
+#[test]
+fn a_compaction_before_or_within_a_response_ends_the_watch() {
+    for reads in [1, 3] {
+        let error = error_of_interrupted_watch(reads, |store, _, _| {
+            store.compact(store.revision()).unwrap();
+            store.0.store.finish_compactions().unwrap();
+        });
+        assert!(
+            matches!(error, Error::Compacted { compact_revision } if compact_revision.get() == 33),
+            "{error:?} after {reads} reads"
+        );
+    }
+}
+
+#[test]
+fn damage_before_or_within_a_response_is_not_reported_as_a_compaction() {
+    for reads in [1, 3] {
+        let error = error_of_interrupted_watch(reads, |_, disk, last_put| damage(disk, last_put));
+        assert!(
+            matches!(error, Error::Storage(_)),
+            "{error:?} after {reads} reads"
+        );
+    }
 }
 
 #[cfg(feature = "rocksdb")]
@@ -374,4 +575,14 @@ fn directories_of_others_are_refused() {
     assert!(matches!(open("server"), Err(Error::OfServer(_))));
     assert!(matches!(open("server/store"), Err(Error::OfServer(_))));
     assert!(matches!(open("server/member"), Err(Error::Io { .. })));
+}
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn a_directory_with_a_damaged_format_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("FORMAT"), "nonsense").unwrap();
+
+    let opened = WatchableStore::open(directory.path());
+    assert!(matches!(opened, Err(Error::Storage(_))), "{opened:?}");
 }

@@ -69,3 +69,32 @@ impl WatchIds {
         self.ended.remove(&id)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_too_many_chosen_ids_the_highest_is_forgotten() {
+        let mut ids = WatchIds::default();
+        let highest = MAX_CHOSEN as i64 + 1;
+        for id in 1..=highest {
+            assert_eq!(ids.choose(id, |_| false), Some(id));
+        }
+
+        assert_eq!(ids.choose(0, |_| false), Some(0));
+        assert_eq!(ids.choose(0, |_| false), Some(highest));
+    }
+
+    #[test]
+    fn of_too_many_ended_watchers_the_oldest_is_forgotten() {
+        let mut ids = WatchIds::default();
+        let newest = MAX_ENDED as i64;
+        for id in 0..=newest {
+            ids.end(id);
+        }
+
+        let are_known = [0, 1, newest].map(|id| ids.take_ended(id));
+        assert_eq!(are_known, [false, true, true]);
+    }
+}

@@ -1,22 +1,25 @@
 //! Examples of delivery: sizes, fairness, progress notifications, cancellation and failures.
 
+use std::future::ready;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 
 use prost::Message;
 use stentor_checks::ledger::revision_of;
-use stentor_mvcc::engine::memory::Disk;
-use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
-    FillOutcome, HistoryProvider, HistoryView, Hub, Outbox, StoreRevisions, StreamOptions,
-    WatchStream,
+    FillOutcome, HistoryProvider, HistoryRead, HistoryView, Hub, HubOptions, Outbox,
+    StoreRevisions, StreamOptions, WatchStream,
 };
 
-use crate::model::Write;
+use crate::connection::Connection;
+use crate::model::{Write, txn_of};
 use crate::requests::{from, key, range};
 use crate::run::{Run, header_of, open};
 
@@ -590,9 +593,7 @@ fn installing_a_snapshot_leaves_no_gap() {
     drop(ahead);
 
     run.store
-        .replace(Arc::new(
-            stentor_mvcc::engine::memory::MemoryEngine::open(&other).unwrap(),
-        ))
+        .replace(Arc::new(MemoryEngine::open(&other).unwrap()))
         .unwrap();
 
     let responses = all(&mut run, client);
@@ -605,6 +606,160 @@ fn installing_a_snapshot_leaves_no_gap() {
         responses.iter().all(|r| r.watch_id == 0),
         "the watcher of a future revision gets nothing"
     );
+}
+
+/// Puts the key `a`, without the model of a run.
+fn put_a(store: &Store) {
+    let put = Write::Put("a".into(), String::new());
+    store.txn(txn_of(&[put])).unwrap();
+}
+
+/// Replaces a store by one in which `a` was put this many times.
+fn replace(store: &Store, puts: usize) {
+    let disk = Disk::new();
+    let other = open(&disk);
+    for _ in 0..puts {
+        put_a(&other);
+    }
+    other.flush().unwrap();
+    drop(other);
+
+    let engine = MemoryEngine::open(&disk).unwrap();
+    store.replace(Arc::new(engine)).unwrap();
+}
+
+/// Reads all responses, none of which may be a cancellation. Returns the revisions of their events.
+fn event_revisions(stream: &mut WatchStream) -> Vec<i64> {
+    let mut revisions = Vec::new();
+    while let Some(response) = stream.next_response() {
+        assert!(!response.canceled, "{response:?}");
+        revisions.extend(response.events.iter().map(revision_of));
+    }
+    assert_eq!(stream.error(), None);
+    revisions
+}
+
+/// Opens a stream with a watcher of `a` from revision 2 on, and returns it with its first read.
+fn reading_stream(hub: &Arc<Hub>) -> (WatchStream, HistoryRead) {
+    let mut stream = WatchStream::open(hub, StreamOptions::default());
+    stream.create(from(2, key("a")));
+    assert!(stream.next_response().unwrap().created);
+
+    let FillOutcome::Read(read) = stream.fill(Connection::default().open()) else {
+        panic!("the watcher needs no history");
+    };
+    (stream, read)
+}
+
+#[test]
+fn an_older_store_repeats_no_revision_to_a_synced_watcher() {
+    let mut run = Run::plain();
+    let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
+    stream.create(key("a"));
+    run.put("a", "");
+    run.put("a", "");
+    assert_eq!(event_revisions(&mut stream), [2, 3]);
+
+    replace(&run.store, 0);
+    for expected in [vec![], vec![], vec![4]] {
+        put_a(&run.store);
+        assert_eq!(event_revisions(&mut stream), expected);
+    }
+}
+
+#[test]
+fn an_unsynced_watcher_waits_until_an_older_store_reaches_its_cursor() {
+    let mut run = Run::forgetful();
+    run.put("a", "");
+    run.put("a", "");
+    let (mut stream, read) = reading_stream(&run.hub);
+
+    replace(&run.store, 0);
+    stream.read_done(read.run());
+    assert!(event_revisions(&mut stream).is_empty());
+
+    let cx = &mut Context::from_waker(Waker::noop());
+    for revision in 2..6 {
+        put_a(&run.store);
+        assert!(stream.poll_changed(cx).is_ready());
+        assert_eq!(event_revisions(&mut stream), [revision]);
+    }
+}
+
+/// The hub learns of a replacement a moment after history shows it.
+#[test]
+fn history_that_ends_early_is_not_read_again_until_the_hub_has_a_new_revision() {
+    let store = open(&Disk::new());
+    let tip = StoreRevisions {
+        revision: Revision::new(9).unwrap(),
+        compacted: None,
+    };
+    let hub = Hub::with_history(store.clone(), tip, HubOptions::default());
+    let (mut stream, read) = reading_stream(&hub);
+
+    stream.read_done(read.run());
+    let outcome = stream.fill(Connection::default().open());
+    assert!(matches!(outcome, FillOutcome::Idle));
+
+    put_a(&store);
+    install_snapshot(&hub, 2);
+    assert_eq!(event_revisions(&mut stream), [2]);
+}
+
+#[test]
+fn an_overtaken_watcher_gets_its_events_from_a_snapshot_that_still_has_them() {
+    let mut run = Run::forgetful();
+    for _ in 0..3 {
+        run.put("a", "");
+    }
+    run.compact(4);
+    let (mut stream, survey) = reading_stream(&run.hub);
+
+    replace(&run.store, 4);
+    stream.read_done(survey.run());
+    assert_eq!(event_revisions(&mut stream), [2, 3, 4, 5]);
+}
+
+#[test]
+fn an_awaited_response_needs_its_read_of_history_to_run() {
+    for (can_run, expected) in [(true, Some(1)), (false, None)] {
+        let mut run = Run::forgetful();
+        run.put("a", "");
+        let (mut stream, _) = reading_stream(&run.hub);
+        stream.forget_read();
+
+        let response = stream.response(|read| ready(can_run.then(|| read.run()).ok_or(())));
+        let polled = pin!(response).poll(&mut Context::from_waker(Waker::noop()));
+        let events = polled.map(|response| response.map(|response| response.events.len()));
+        assert_eq!(events, Poll::Ready(expected));
+    }
+}
+
+#[test]
+fn a_new_key_behind_large_previous_values_has_none() {
+    let hub_options = HubOptions {
+        recent_bytes: 0,
+        chunk_bytes: 10_000,
+        ..HubOptions::default()
+    };
+    let stream_options = StreamOptions {
+        response_bytes: 1_000,
+        ..StreamOptions::default()
+    };
+    let mut run = Run::new(hub_options, stream_options);
+    for key in ["a", "b", "d"] {
+        run.put(key, &key.repeat(50_000));
+    }
+    run.write(&["a", "b", "c", "d"].map(|key| Write::Put(key.into(), String::new())));
+
+    let client = run.client();
+    let mut request = from(5, range("a", "e"));
+    request.prev_kv = true;
+    run.create(client, request);
+    run.drain(client);
+
+    run.check(true).unwrap();
+    assert_eq!((run.reached.events, run.reached.previous), (4, 3));
 }
 
 /// A history that fails to read.

@@ -1,8 +1,11 @@
 //! Counts how much history is read to catch up.
 
+use std::future::ready;
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use stentor_mvcc::engine::EngineError;
@@ -330,7 +333,13 @@ fn watchers_stop_reading_ahead_when_they_displace_each_other() {
 
 /// History in which every replaced value is the same, or can't be read.
 #[derive(Clone)]
-struct FakePrevious(View, Result<Bytes, EngineError>);
+struct FakePrevious(View, Arc<Mutex<Result<Bytes, EngineError>>>);
+
+impl FakePrevious {
+    fn of(store: &Store, value: Result<Bytes, EngineError>) -> Arc<FakePrevious> {
+        Arc::new(FakePrevious(store.view(), Arc::new(Mutex::new(value))))
+    }
+}
 
 impl HistoryProvider for FakePrevious {
     fn view(&self) -> Box<dyn HistoryView> {
@@ -358,7 +367,7 @@ impl HistoryView for FakePrevious {
 
     fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
         Ok(Some(KeyValue {
-            value: self.1.clone()?,
+            value: self.1.lock().unwrap().clone()?,
             ..KeyValue::default()
         }))
     }
@@ -368,10 +377,7 @@ impl HistoryView for FakePrevious {
 #[test]
 fn a_read_error_that_may_pass_cancels_no_watcher() {
     let (hub, deletion) = after_deletion(1, |store| {
-        Arc::new(FakePrevious(
-            store.view(),
-            Err(EngineError::TooManyFiles(String::new())),
-        ))
+        FakePrevious::of(&store, Err(EngineError::TooManyFiles(String::new())))
     });
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(WatchCreateRequest {
@@ -383,12 +389,16 @@ fn a_read_error_that_may_pass_cancels_no_watcher() {
         stream.fill(Connection::default().open()),
         FillOutcome::Broken(StreamError::Storage)
     ));
+
+    let response = stream.response(|read| ready(Ok::<_, ()>(read.run())));
+    let polled = pin!(response).poll(&mut Context::from_waker(Waker::noop()));
+    assert_eq!(polled, Poll::Ready(None));
 }
 
 #[test]
 fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
     let (hub, deletion) = after_deletion(1_100, |store| {
-        Arc::new(FakePrevious(store.view(), Ok(vec![0; 4 << 20].into())))
+        FakePrevious::of(&store, Ok(vec![0; 4 << 20].into()))
     });
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(WatchCreateRequest {
@@ -408,6 +418,110 @@ fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
         "{canceled:?}"
     );
     assert_eq!(other.events.len(), 1_100);
+}
+
+#[test]
+fn a_damaged_previous_pair_in_a_large_revision_cancels_its_watcher() {
+    let (hub, deletion) = after_deletion(3_000, |store| {
+        FakePrevious::of(&store, Err(EngineError::Corrupt("a pair".into())))
+    });
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..from(deletion, range("k", "l"))
+    });
+    assert!(stream.next_response().unwrap().created);
+
+    let response = stream.next_response().unwrap();
+    assert!(response.canceled && response.events.is_empty());
+    assert!(response.cancel_reason.contains("damaged"), "{response:?}");
+}
+
+/// Changes the previous values of a large response once it has begun. Returns the number of its events, or why the stream
+/// has ended instead.
+fn events_after_change_to(changed: &Result<Bytes, EngineError>) -> Result<usize, StreamError> {
+    let value = Arc::new(Mutex::new(Ok(Bytes::from(vec![0; 50_000]))));
+    let (hub, deletion) = after_deletion(50, |store| {
+        Arc::new(FakePrevious(store.view(), value.clone()))
+    });
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..from(deletion, range("k", "l"))
+    });
+    assert!(stream.next_response().unwrap().created);
+
+    let mut connection = Connection::of_room(30_000);
+    loop {
+        match stream.fill(connection.open()) {
+            FillOutcome::Read(read) => {
+                // A stream may be woken during its read, and must not begin another.
+                let outcome = stream.fill(connection.open());
+                assert!(matches!(outcome, FillOutcome::Idle));
+                stream.read_done(read.run());
+            }
+            FillOutcome::Broken(error) => return Err(error),
+            FillOutcome::Full | FillOutcome::More | FillOutcome::Idle => {}
+        }
+
+        if let Some(response) = connection.take() {
+            return Ok(response.events.len());
+        }
+        if !stream.is_between_responses() {
+            *value.lock().unwrap() = changed.clone();
+        }
+    }
+}
+
+/// A response announces its length, so the client would misread everything after one that is longer or shorter.
+#[test]
+fn a_stream_ends_if_a_response_cannot_be_finished_as_it_was_announced() {
+    let value = |bytes: usize| Ok(Bytes::from(vec![0; bytes]));
+    for (changed, expected) in [
+        (value(50_000), Ok(50)),
+        (value(49_999), Err(StreamError::IncompleteResponse)),
+        (value(50_001), Err(StreamError::IncompleteResponse)),
+        (
+            Err(EngineError::Io(String::new())),
+            Err(StreamError::Storage),
+        ),
+    ] {
+        assert_eq!(events_after_change_to(&changed), expected);
+    }
+}
+
+#[test]
+fn without_a_store_a_watcher_below_the_compacted_revision_is_cancelled() {
+    let store = open(&Disk::new());
+    put(&store, "busy");
+    put(&store, "busy");
+    let revision = store.view().revision();
+    store.compact(revision).unwrap();
+
+    let tip = StoreRevisions {
+        revision,
+        compacted: Some(revision),
+    };
+    let history = Arc::new(Counted::new(store, &Arc::default()));
+    let hub = Hub::with_history(history, tip, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(from(2, key("quiet")));
+
+    assert!(stream.next_response().unwrap().created);
+    assert_eq!(stream.next_response().unwrap().compact_revision, 3);
+}
+
+#[test]
+fn by_default_records_are_read_one_at_a_time() {
+    let store = open(&Disk::new());
+    for key in ["a", "b", "c"] {
+        put(&store, key);
+    }
+    let history = Counted::new(store, &Arc::default()).view();
+
+    let ids = [3, 4].map(|revision| ChangeId::from(Revision::new(revision).unwrap()));
+    let records = history.records(&ids, usize::MAX).unwrap();
+    assert!(records.iter().map(Record::key).eq([b"b"]));
 }
 
 #[test]
@@ -527,6 +641,21 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
         [0, 3, 0, 0, 0, 0, 0, 0, 0],
         "only the first range fits"
     );
+}
+
+#[test]
+fn a_watcher_that_is_catching_up_counts_towards_the_fan_out_before_its_first_event() {
+    let store = open(&Disk::new());
+    put(&store, "k");
+    let hub = Hub::new(&store, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(from(2, range("k", "\0")));
+
+    let fan_out = FanOut {
+        puts: 1,
+        deletes: 1,
+    };
+    assert_eq!(stream.fan_out(usize::MAX), [("k".into(), fan_out)]);
 }
 
 #[test]

@@ -54,3 +54,26 @@ fn watchers_at_the_same_revision_share_a_read() {
     assert_eq!(run.reached.events, 150_000);
     assert!(run.reached.reads <= 10, "{} reads", run.reached.reads);
 }
+
+#[test]
+fn the_last_of_many_watchers_still_get_their_events() {
+    let mut run = Run::plain();
+    let client = run.client();
+    for n in 0..1_000 {
+        run.create(client, key(&format!("k{n}")));
+    }
+
+    // So many cancellations make the indexes shrink.
+    for id in 10..1_000 {
+        run.clients[client].stream.cancel(id);
+    }
+    for n in 0..20 {
+        run.put(&format!("k{n}"), "");
+    }
+
+    let notified: Vec<_> = std::iter::from_fn(|| run.response(client))
+        .filter(|response| !response.events.is_empty())
+        .map(|response| response.watch_id)
+        .collect();
+    assert_eq!(notified, Vec::from_iter(0..10));
+}

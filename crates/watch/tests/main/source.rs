@@ -8,23 +8,26 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::engine::{
-    HubOptions, PermissionCheck, RelaySource, SourceItem, SourceWatch, StreamOptions,
+    HubOptions, PermissionCheck, RelaySource, SourceItem, SourceWatch, StreamError, StreamOptions,
+    WatcherState,
 };
 
 use crate::requests::{from, key};
-use crate::run::Run;
+use crate::run::{Run, header_of};
 
-/// A source that has the same event for every watcher.
-#[derive(Clone)]
-struct OneEvent(Option<Event>);
+/// A source that has the same items for every watcher.
+struct Scripted<F>(F);
 
-impl RelaySource for OneEvent {
+/// The items that a watcher has yet to receive.
+struct Items(std::vec::IntoIter<SourceItem>);
+
+impl<F: Fn() -> Vec<SourceItem> + Send + Sync> RelaySource for Scripted<F> {
     fn is_copied(&self, range: &KeyInterval) -> bool {
         range.start().starts_with(b"copied/")
     }
 
     fn watch(&self, _: WatchCreateRequest) -> Box<dyn SourceWatch> {
-        Box::new(self.clone())
+        Box::new(Items(self.0().into_iter()))
     }
 
     fn void_below(&self) -> Option<Revision> {
@@ -40,14 +43,36 @@ impl RelaySource for OneEvent {
     }
 }
 
-impl SourceWatch for OneEvent {
+impl SourceWatch for Items {
     fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<SourceItem> {
-        self.0.take().map_or(Poll::Pending, |event| {
-            Poll::Ready(SourceItem::Events(vec![event]))
-        })
+        self.0.next().map_or(Poll::Pending, Poll::Ready)
     }
 
     fn request_progress(&mut self) {}
+}
+
+/// Returns an empty copy of a source with these items.
+fn copy_of(items: impl Fn() -> Vec<SourceItem> + Send + Sync + 'static) -> Run {
+    let options = StreamOptions {
+        source: Some(Arc::new(Scripted(items))),
+        ..StreamOptions::default()
+    };
+    Run::new(HubOptions::default(), options)
+}
+
+fn event_at(mod_revision: i64) -> SourceItem {
+    let event = Event {
+        kv: Some(KeyValue {
+            mod_revision,
+            ..KeyValue::default()
+        }),
+        ..Event::default()
+    };
+    SourceItem::Events(vec![event])
+}
+
+fn progress_at(revision: i64) -> SourceItem {
+    SourceItem::Progress(Revision::new(revision).unwrap())
 }
 
 #[test]
@@ -62,11 +87,7 @@ fn events_from_the_source_count_as_sent() {
         ..Event::default()
     };
     let bytes = event.encoded_len() as u64;
-    let options = StreamOptions {
-        source: Some(Arc::new(OneEvent(Some(event)))),
-        ..StreamOptions::default()
-    };
-    let mut run = Run::new(HubOptions::default(), options);
+    let mut run = copy_of(move || vec![SourceItem::Events(vec![event.clone()])]);
 
     let client = run.client();
     run.create(client, key("k"));
@@ -87,18 +108,7 @@ fn is_remote(run: &mut Run, name: &str) -> bool {
 
 #[test]
 fn the_source_serves_only_what_the_copy_may_lack() {
-    let event = Event {
-        kv: Some(KeyValue {
-            mod_revision: 9,
-            ..KeyValue::default()
-        }),
-        ..Event::default()
-    };
-    let options = StreamOptions {
-        source: Some(Arc::new(OneEvent(Some(event)))),
-        ..StreamOptions::default()
-    };
-    let mut run = Run::new(HubOptions::default(), options);
+    let mut run = copy_of(|| vec![event_at(9)]);
 
     for _ in 0..3 {
         run.put("copied/busy", "");
@@ -115,22 +125,14 @@ fn the_source_serves_only_what_the_copy_may_lack() {
     );
 }
 
-/// Returns a copy at revision 4 that is compacted at 3. Its source has one event at `mod_revision`, and never reports
-/// progress.
+/// Returns a [`compacted_copy_of`] a source that has one event at `mod_revision`, and never reports progress.
 fn copy_with_source_event(mod_revision: i64) -> Run {
-    let event = Event {
-        kv: Some(KeyValue {
-            mod_revision,
-            ..KeyValue::default()
-        }),
-        ..Event::default()
-    };
-    let options = StreamOptions {
-        source: Some(Arc::new(OneEvent(Some(event)))),
-        ..StreamOptions::default()
-    };
-    let mut run = Run::new(HubOptions::default(), options);
+    compacted_copy_of(move || vec![event_at(mod_revision)])
+}
 
+/// Returns a copy at revision 4 that is compacted at 3.
+fn compacted_copy_of(items: impl Fn() -> Vec<SourceItem> + Send + Sync + 'static) -> Run {
+    let mut run = copy_of(items);
     for _ in 0..3 {
         run.put("copied/busy", "");
     }
@@ -193,4 +195,105 @@ fn a_tick_notifies_no_remote_watcher_that_then_receives_an_event() {
     run.clients[client].stream.tick();
 
     assert_eq!(notifications(&mut run, client), []);
+}
+
+#[test]
+fn a_tick_notifies_only_the_remote_watchers_that_asked_for_it() {
+    let mut run = compacted_copy_of(|| vec![progress_at(4)]);
+    let client = run.client();
+    for progress_notify in [false, true] {
+        let mut request = from(2, key("other"));
+        request.progress_notify = progress_notify;
+        run.create(client, request);
+    }
+    run.clients[client].stream.tick();
+
+    assert_eq!(notifications(&mut run, client), [(1, 4)]);
+}
+
+#[test]
+fn progress_of_the_source_never_moves_a_watcher_back() {
+    let mut run = compacted_copy_of(|| vec![progress_at(2), progress_at(4)]);
+    let client = run.client();
+    run.create(client, from(4, key("other")));
+    run.clients[client].stream.request_progress();
+
+    assert_eq!(notifications(&mut run, client), [(0, 4)]);
+}
+
+#[test]
+fn progress_that_the_source_still_owes_is_reported_by_the_copy() {
+    let mut run = compacted_copy_of(|| vec![event_at(3), event_at(4)]);
+    run.put("copied/busy", "");
+    run.compact(4);
+
+    // After its first event, the watcher is still remote.
+    let client = run.client();
+    run.create(client, from(2, key("copied/busy")));
+    assert!(run.response(client).unwrap().created);
+    assert_eq!(run.response(client).unwrap().events.len(), 1);
+
+    run.create(client, from(2, key("other")));
+    run.clients[client].stream.request_progress();
+    assert_eq!(notifications(&mut run, client), [(0, 5)]);
+}
+
+#[test]
+fn a_refusal_of_the_source_cancels_only_its_watcher() {
+    let mut run = compacted_copy_of(|| vec![SourceItem::Failed("refused".into())]);
+    let client = run.client();
+    run.create(client, key("copied/busy"));
+    run.create(client, key("other"));
+
+    let canceled: Vec<_> = std::iter::from_fn(|| run.response(client))
+        .filter(|response| response.canceled)
+        .map(|response| (response.watch_id, response.cancel_reason))
+        .collect();
+    assert_eq!(canceled, [(1, "refused".to_owned())]);
+
+    run.put("copied/busy", "");
+    assert_eq!(run.response(client).unwrap().events.len(), 1);
+}
+
+#[test]
+fn a_lost_source_ends_the_stream_after_idle_watchers_have_learned_their_position() {
+    let mut run = compacted_copy_of(|| vec![SourceItem::Lost]);
+    let client = run.client();
+    run.create(client, key("copied/quiet"));
+    assert!(run.response(client).unwrap().created);
+
+    run.put("copied/busy", "");
+    run.put("copied/busy", "");
+    run.compact(6);
+    run.create(client, key("other"));
+    assert!(run.response(client).unwrap().created);
+
+    let position = run.response(client).unwrap();
+    assert!(!position.canceled);
+    assert_eq!((position.watch_id, header_of(&position)), (0, 6));
+
+    // The stream is closing, so it confirms no further watcher.
+    run.create(client, key("copied/late"));
+    assert_eq!(run.response(client), None);
+    assert_eq!(
+        run.clients[client].stream.error(),
+        Some(StreamError::Source)
+    );
+}
+
+#[test]
+fn remote_watchers_are_reported_as_unsynced_only_if_they_can_return_to_the_copy() {
+    let mut run = copy_of(Vec::new);
+    let client = run.client();
+    run.create(client, from(2, key("copied/busy")));
+    run.create(client, from(3, key("other")));
+
+    let mut reports = Vec::new();
+    run.hub.streams()[0].watchers(&mut |report| {
+        reports.push((report.id, report.state, report.cursor.get()));
+    });
+    assert_eq!(
+        reports,
+        [(0, WatcherState::Unsynced, 2), (1, WatcherState::Synced, 3)]
+    );
 }
