@@ -443,11 +443,6 @@ impl WatcherGroup {
             self.retry_delays.reset();
         }
 
-        if self.watchers.is_empty() {
-            self.stream = StreamState::Idle;
-            return;
-        }
-
         self.counters.breaks += 1;
         self.last_heard = last_heard;
         let why = Interruption::Broken {
