@@ -317,6 +317,22 @@ mod tests {
         assert!(serde_json::from_str::<Revision>("-1").is_err());
     }
 
+    /// A program may discard a damaged position, but must keep one that it can use again after an upgrade.
+    #[test]
+    fn positions_in_an_unknown_format_are_not_taken_for_damage() {
+        for fields in [
+            "7.ab.12",
+            "7.ab.12.cd.new",
+            "7.ab.12.cd.reset.new",
+            "7.ab.12.cd.L2E.5.new",
+            "7.ab.12.cd.reset.L2E.5.ef.new",
+        ] {
+            let text = format!("{fields}.{:x}", digest(fields.as_bytes(), &[]));
+            let error = text.parse::<Position>().unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Unsupported, "{text}");
+        }
+    }
+
     #[test]
     fn damaged_positions_are_refused() {
         for text in SAVED {

@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stentor_client::{ErrorKind, Follow, KeyRange, Position, Update};
+use stentor_client::{ErrorKind, Follow, KeyRange, Position, Prev, Update};
 use stentor_harness::in_process::Setup;
 use stentor_harness::settings;
+use stentor_proto::etcdserverpb::RangeResponse;
+use stentor_proto::mvccpb;
 
 use crate::common::model::{self, Compacted};
 use crate::harness::{TestServer, failed, fixture, soon, until};
@@ -250,4 +252,50 @@ async fn refusals_are_reported_and_lose_nothing() {
 
     drop(follow);
     until(|| client.status().watchers == 0).await;
+}
+
+/// Deletes are found by comparing ordered keys, so such a list could remove keys that exist.
+#[tokio::test(start_paused = true)]
+async fn a_list_that_is_out_of_order_is_read_again() {
+    let has_listed = AtomicBool::new(false);
+    let client = resume::silent_member(1, move |request| {
+        let keys = if request.count_only {
+            &[][..]
+        } else if has_listed.swap(true, Ordering::Relaxed) {
+            &["a", "b"]
+        } else {
+            &["b", "a"]
+        };
+        let pair = |&key: &&'static str| mvccpb::KeyValue {
+            key: key.into(),
+            value: "1".into(),
+            create_revision: 2,
+            mod_revision: 2,
+            version: 1,
+            lease: 0,
+        };
+
+        Ok(RangeResponse {
+            kvs: keys.iter().map(pair).collect(),
+            count: 2,
+            ..RangeResponse::default()
+        })
+    });
+
+    let mut follow = client.follow(KeyRange::all());
+    assert_eq!(next(&mut follow).await, "start a=1 b=1");
+    let error = follow.status().last_error.unwrap();
+    assert_eq!(error.kind(), ErrorKind::Protocol);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_comes_with_the_pair_that_it_replaced_if_that_was_requested() {
+    let server = TestServer::start().await;
+    play(&server, "a=1").await;
+    let mut follow = server.client().follow(KeyRange::all()).prev_kv();
+    assert_eq!(next(&mut follow).await, "start a=1");
+
+    play(&server, "a=2").await;
+    while !matches!(resume::first(&mut follow).await, Update::Put(_)) {}
+    assert!(matches!(follow.prev(), Prev::Value(pair) if pair.value() == "1"));
 }

@@ -2,11 +2,12 @@
 
 use prost::Message as _;
 use stentor_client::{Client, ErrorKind, Follow, KeyRange, Position, Revision, Update};
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
-    RangeResponse, ResponseHeader, StatusResponse, WatchRequest, WatchResponse,
+    RangeRequest, RangeResponse, ResponseHeader, StatusResponse, WatchRequest, WatchResponse,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{LIKE_ETCD, MINUTE, RETENTION, next, numbered, play, until_mark};
 use crate::harness::{TestServer, failed, soon};
@@ -71,10 +72,14 @@ async fn the_first_mark_comes_at_once_on_an_idle_store() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revision() {
+/// Returns a client of a member at revision 5 that creates watchers, but sends them neither events nor progress
+/// notifications.
+pub(super) fn silent_member(
+    cluster_id: u64,
+    read: impl Fn(RangeRequest) -> Result<RangeResponse, EtcdError> + Send + Sync + 'static,
+) -> Client {
     let header = Some(ResponseHeader {
-        cluster_id: 1,
+        cluster_id,
         revision: 5,
         ..Default::default()
     });
@@ -82,7 +87,7 @@ async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revisi
         Ok(match asked.path.rsplit('/').next().unwrap() {
             "Range" => RangeResponse {
                 header,
-                ..Default::default()
+                ..read(asked.message())?
             }
             .encode_to_vec(),
             "Watch" => {
@@ -96,15 +101,77 @@ async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revisi
             }
             _ => StatusResponse {
                 header,
+                leader: 1,
                 ..Default::default()
             }
             .encode_to_vec(),
         })
     });
+    builder.build().unwrap()
+}
 
-    let mut follow = resume(&builder.build().unwrap(), &Revision::FIRST.into());
+#[tokio::test(start_paused = true)]
+async fn the_first_mark_comes_without_progress_notifications_but_skips_no_revision() {
+    let client = silent_member(1, |_| Ok(RangeResponse::default()));
+
+    let mut follow = resume(&client, &Revision::FIRST.into());
     let update = first(&mut follow).await;
     assert!(matches!(update, Update::Synced(at) if at.revision() == Revision::FIRST));
+}
+
+/// A delete leaves no newer pair behind, so only the number of keys shows it.
+#[tokio::test(start_paused = true)]
+async fn no_mark_comes_while_a_delete_is_outstanding() {
+    let client = silent_member(1, |request| {
+        Ok(RangeResponse {
+            count: (request.revision == 2).into(),
+            ..Default::default()
+        })
+    });
+
+    let mut follow = resume(&client, &Revision::FIRST.next().into());
+    let update = timeout(MINUTE, follow.next()).await;
+    assert!(update.is_err(), "{update:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_position_is_accepted_if_the_server_does_not_tell_what_became_of_its_last_key() {
+    let server = TestServer::start().await;
+    let saved = position_after(&server, "z=1 z=2 z=3 a=1").await;
+    let cluster_id = server.node.identity().cluster_id;
+    let client = silent_member(cluster_id, |request| match request.revision {
+        0 => Ok(RangeResponse::default()),
+        _ => Err(EtcdError::Compacted),
+    });
+
+    let update = first(&mut resume(&client, &saved)).await;
+    assert!(matches!(update, Update::Synced(at) if at.revision() == saved.revision()));
+}
+
+/// The server may be of the position's cluster, so the program must not be told that this cluster is absent.
+#[tokio::test(start_paused = true)]
+async fn the_refusal_of_a_server_that_names_no_cluster_is_reported() {
+    let server = TestServer::start().await;
+    let saved = position_after(&server, "a=1").await;
+    let client = silent_member(0, |_| Err(EtcdError::PermissionDenied));
+
+    let update = soon(resume(&client, &saved).next()).await.unwrap();
+    failed(update, ErrorKind::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_stream_can_go_back_to_a_position() {
+    let server = TestServer::start().await;
+    let saved = position_after(&server, "a=1").await;
+    play(&server, "b=1").await;
+    let mut follow = resume(&server.client(), &saved);
+    let monitor = follow.monitor();
+    assert_eq!(next(&mut follow).await, "b=1");
+
+    let mut follow = follow.resume(saved);
+    assert!(monitor.status().out_of_sync.is_some());
+    assert_eq!(next(&mut follow).await, "b=1");
+    assert!(monitor.status().out_of_sync.is_none());
 }
 
 #[tokio::test(start_paused = true)]

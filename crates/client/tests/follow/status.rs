@@ -1,9 +1,11 @@
 //! Tests of what a `Follow` tells besides keys: its status, and the positions of its updates.
 
-use stentor_client::{ErrorKind, FollowMonitor, FollowStatus, KeyRange, Update};
+use stentor_client::{
+    Error, ErrorKind, FollowMonitor, FollowStatus, Gap, KeyRange, Reset, Revision, Update,
+};
 
 use super::{MINUTE, next, until_mark};
-use crate::harness::{TestServer, failed, soon};
+use crate::harness::{TestServer, failed, over, soon};
 
 /// Returns the first status that is reported as a change and meets the condition.
 async fn changed_to(
@@ -73,6 +75,26 @@ async fn another_task_hears_of_an_outage_and_of_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_move_to_another_endpoint_is_an_interruption_without_an_error() {
+    let server = TestServer::start().await;
+    let routes = [server.other_network(), server.other_network()];
+    let client = over(routes).build().unwrap();
+    client.set_endpoints(["pipe:1"]).unwrap();
+    let mut follow = client.follow(KeyRange::all());
+    assert_eq!(next(&mut follow).await, "start");
+    server.put("a", "1").await;
+    assert_eq!(next(&mut follow).await, "a=1");
+
+    let mut monitor = follow.monitor();
+    client.set_endpoints(["pipe:2"]).unwrap();
+    server.put("a", "2").await;
+    assert_eq!(next(&mut follow).await, "a=2");
+
+    let status = soon(monitor.changed()).await.unwrap();
+    assert!(status.out_of_sync.is_none() && status.last_error.is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_status_keeps_the_error_that_has_ended_the_stream() {
     let server = TestServer::start().await;
     let mut follow = server.client().follow(KeyRange::interval("b", "a"));
@@ -110,4 +132,20 @@ async fn the_position_of_each_update_resumes_without_a_loss() {
         let mut resumed = client.follow(KeyRange::all()).resume(position);
         assert_eq!(until_mark(&mut resumed).await.0, expected);
     }
+}
+
+#[test]
+fn resets_and_gaps_are_displayed_with_their_causes() {
+    let cause = Error::from(ErrorKind::Compacted);
+    let reset = |cause| Reset::new(cause, Revision::FIRST.into()).to_string();
+    assert_eq!(reset(None), "reset");
+    assert_eq!(
+        reset(Some(cause.clone())),
+        "reset: the revision has been compacted"
+    );
+
+    assert_eq!(
+        Gap::new(Revision::FIRST, cause).to_string(),
+        "gap after revision 1: the revision has been compacted"
+    );
 }

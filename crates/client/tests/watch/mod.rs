@@ -1,8 +1,11 @@
 //! Tests of watch streams that end in unusual ways, and of the effects that watchers of one stream have on each other.
 
+mod items;
+
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -15,10 +18,12 @@ use stentor_proto::etcdserverpb::{
     AuthenticateResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse, WatchRequest,
     WatchResponse,
 };
+use stentor_proto::mvccpb;
+use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Route, TestServer, failed, soon};
+use crate::harness::{Route, TestServer, failed, over, soon};
 use crate::transport::scripted::{self, Asked, End, Response};
 
 /// Longer than any pause of the client.
@@ -190,30 +195,32 @@ async fn thousands_of_calls_fail_together_during_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_without_a_final_status_counts_as_interrupted() {
-    let ended = AtomicBool::new(false);
-    let client = member(move |request, _| match request {
-        RequestUnion::CreateRequest(_) => created(),
-        _ if !ended.swap(true, Ordering::Relaxed) => Err(End::NoStatus),
-        _ => Ok(Vec::new()),
-    });
-    let mut watch = client
-        .build()
-        .unwrap()
-        .watch(KeyRange::key("k"))
-        .notices()
-        .await
-        .unwrap();
+async fn a_stream_that_ends_without_an_error_counts_as_interrupted() {
+    for end in [End::NoStatus, End::Status(0, "")] {
+        let ended = AtomicBool::new(false);
+        let client = member(move |request, _| match request {
+            RequestUnion::CreateRequest(_) => created(),
+            _ if !ended.swap(true, Ordering::Relaxed) => Err(end),
+            _ => Ok(Vec::new()),
+        });
+        let mut watch = client
+            .build()
+            .unwrap()
+            .watch(KeyRange::key("k"))
+            .notices()
+            .await
+            .unwrap();
 
-    watch.control().request_progress();
-    let items = taken(&mut watch).await;
-    let [
-        Ok(WatchItem::Interrupted(Interruption::Broken { .. })),
-        Ok(WatchItem::Resumed { .. }),
-    ] = &items[..]
-    else {
-        panic!("{items:?}")
-    };
+        watch.control().request_progress();
+        let items = taken(&mut watch).await;
+        let [
+            Ok(WatchItem::Interrupted(Interruption::Broken { .. })),
+            Ok(WatchItem::Resumed { .. }),
+        ] = &items[..]
+        else {
+            panic!("{end:?}: {items:?}")
+        };
+    }
 }
 
 /// Several runtimes may share a client, for example in the tests of a program.
@@ -551,8 +558,79 @@ async fn refused_streams_wait_for_a_new_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn refused_streams_are_opened_again_only_while_another_token_may_help() {
+    use EtcdError::{AuthOldRevision, InvalidAuthToken};
+    const GIVES_UP: Result<(), ErrorKind> = Err(ErrorKind::Unauthenticated);
+
+    // The server accepts only the fourth token.
+    for (refusal, has_password, expected, expected_tokens) in [
+        (InvalidAuthToken, false, GIVES_UP, &[1][..]),
+        (InvalidAuthToken, true, GIVES_UP, &[1, 2]),
+        (AuthOldRevision, false, GIVES_UP, &[1]),
+        (AuthOldRevision, true, Ok(()), &[1, 2, 3, 4]),
+    ] {
+        let tokens = Arc::new(Mutex::new(Vec::new()));
+        let seen = tokens.clone();
+        let client = member(move |_, token| {
+            seen.lock().unwrap().push(token);
+            if token < 4 {
+                Err(refusal.into())
+            } else {
+                created()
+            }
+        });
+        let client = if has_password {
+            client.credentials("me", "secret")
+        } else {
+            client.token("1")
+        };
+        let client = client.build().unwrap();
+
+        let watch = soon(client.watch(KeyRange::key("k")).ready_timeout(None)).await;
+        let result = watch.map(drop).map_err(|error| error.kind());
+        assert_eq!(result, expected, "{refusal:?}, {has_password}");
+        assert_eq!(*tokens.lock().unwrap(), expected_tokens);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_with_an_outdated_fixed_token_ends() {
+    let client = member(|_, _| Ok(refused(EtcdError::AuthOldRevision, -1)));
+    let client = client.token("1").build().unwrap();
+
+    let watch = client.watch(KeyRange::key("k")).ready_timeout(None);
+    failed(soon(watch).await, ErrorKind::Unauthenticated);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_needs_a_new_token_ends_if_the_password_has_changed() {
+    let has_changed = AtomicBool::new(false);
+    let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
+        "Authenticate" if has_changed.load(Ordering::Relaxed) => Err(EtcdError::AuthFailed.into()),
+        "Authenticate" => Ok(AuthenticateResponse {
+            header: header(),
+            token: "1".into(),
+        }
+        .encode_to_vec()),
+        "Watch" => {
+            has_changed.store(true, Ordering::Relaxed);
+            Ok(refused(EtcdError::InvalidAuthToken, -1))
+        }
+        _ => other(&asked),
+    });
+    let client = client.credentials("me", "secret").build().unwrap();
+
+    let watch = client.watch(KeyRange::key("k")).ready_timeout(None);
+    failed(soon(watch).await, ErrorKind::Unauthenticated);
+}
+
+#[tokio::test(start_paused = true)]
 async fn progress_is_trusted_if_the_version_is_hidden() {
-    for root_alone in [false, true] {
+    for (refusal, root_alone) in [
+        (EtcdError::InvalidAuthToken, false),
+        (EtcdError::InvalidAuthToken, true),
+        (EtcdError::AuthOldRevision, false),
+    ] {
         let logins = AtomicU64::new(0);
         let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
             "Authenticate" => {
@@ -565,7 +643,7 @@ async fn progress_is_trusted_if_the_version_is_hidden() {
             }
             "Status" => match asked.token.as_deref() {
                 None => Err(EtcdError::UserEmpty.into()),
-                Some("0") => Err(EtcdError::InvalidAuthToken.into()),
+                Some("0") => Err(refusal.into()),
                 Some(_) if root_alone => Err(EtcdError::PermissionDenied.into()),
                 Some(_) => other(&asked),
             },
@@ -644,4 +722,129 @@ async fn unread_watches_with_backpressure_block_no_other() {
     server.put("k", "v").await;
     let item = timeout(QUIET, other.next()).await;
     assert!(matches!(item, Ok(Some(Ok(_)))));
+}
+
+/// Only an operator can change the result, so there is no point in waiting.
+#[tokio::test(start_paused = true)]
+async fn watches_fail_at_once_if_the_server_expects_tls() {
+    const TLS_ALERT: &[u8] = &[21, 3, 3, 0, 2, 2, 10, 0, 0];
+    let watch = || {
+        let client = scripted::connected(|mut pipe| {
+            tokio::spawn(async move {
+                pipe.write_all(TLS_ALERT).await.ok();
+                tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await
+            });
+        });
+        client.build().unwrap().watch(KeyRange::all())
+    };
+
+    let begun = Instant::now();
+    failed(watch().await, ErrorKind::Tls);
+    failed(soon(watch().with_responses()).await, ErrorKind::Tls);
+    assert_eq!(begun.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_does_not_stay_on_an_endpoint_that_was_removed_while_it_was_opening() {
+    let server = TestServer::start().await;
+
+    // The tasks of the single thread take turns in a fixed order, so this tries each step of the opening.
+    for turns in 0..20 {
+        let removed = server.other_network();
+        let routes = [removed.clone(), server.other_network()];
+        let client = over(routes).build().unwrap();
+        client.set_endpoints(["pipe:1"]).unwrap();
+
+        let starting = tokio::spawn(client.watch(KeyRange::all()).into_future());
+        let same_client = client.clone();
+        let removing = tokio::spawn(async move {
+            for _ in 0..turns {
+                wait_one_turn().await;
+            }
+            same_client.set_endpoints(["pipe:2"]).unwrap();
+        });
+        removing.await.unwrap();
+        let mut events = soon(starting).await.unwrap().unwrap().into_events();
+
+        removed.drop_responses(true);
+        let written = server.put("k", "v").await;
+        let begun = Instant::now();
+        let event = soon(events.next()).await.unwrap().unwrap();
+        assert_eq!(event.revision(), written, "{turns}");
+        assert_eq!(begun.elapsed().as_secs(), 0, "{turns}");
+    }
+}
+
+/// Lets each other task run once. With `yield_now`, they run until they have nothing left to do.
+async fn wait_one_turn() {
+    let mut has_waited = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Events are overdue also if the program itself holds up the stream.
+#[tokio::test(start_paused = true)]
+async fn a_check_of_the_member_interrupts_a_watch_only_if_its_stream_is_being_read() {
+    for (buffer_bytes, is_read) in [(1000, true), (1, false)] {
+        let has_failed = Arc::new(AtomicBool::new(false));
+        let fails = has_failed.clone();
+        let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
+            "Watch" => match asked.message::<WatchRequest>().request_union.unwrap() {
+                RequestUnion::CreateRequest(create) if create.key == "k" => created_with_event(),
+                RequestUnion::CreateRequest(_) => created(),
+                _ => Ok(Vec::new()),
+            },
+            _ if fails.load(Ordering::Relaxed) => Err(EtcdError::NoLeader.into()),
+            _ => other(&asked),
+        });
+        let client = client.build().unwrap();
+        let watch = client.watch(KeyRange::key("k")).notices().backpressure();
+        let mut watch = watch.buffer_bytes(buffer_bytes).await.unwrap();
+
+        // The paused clock advances only once the client has nothing left to do.
+        tokio::time::sleep(QUIET).await;
+        has_failed.store(true, Ordering::Relaxed);
+        watch.control().check_member(Duration::from_secs(1));
+        tokio::time::sleep(QUIET).await;
+
+        match &taken(&mut watch).await[..] {
+            [Ok(WatchItem::Events(_)), Ok(WatchItem::Interrupted(_))] if is_read => {}
+            [Ok(WatchItem::Events(_))] if !is_read => {}
+            items => panic!("{buffer_bytes}: {items:?}"),
+        }
+    }
+}
+
+/// Confirms the creation of a watcher, and sends it a put of `k`.
+fn created_with_event() -> Response {
+    let response = WatchResponse {
+        header: header(),
+        watch_id: i64::MAX,
+        ..WatchResponse::default()
+    };
+    let put = mvccpb::Event {
+        kv: Some(mvccpb::KeyValue {
+            key: "k".into(),
+            mod_revision: 6,
+            ..mvccpb::KeyValue::default()
+        }),
+        ..mvccpb::Event::default()
+    };
+
+    Ok(scripted::frames([
+        WatchResponse {
+            created: true,
+            ..response.clone()
+        },
+        WatchResponse {
+            events: vec![put],
+            ..response
+        },
+    ]))
 }

@@ -157,6 +157,7 @@ mod tests {
             "",
             "3.5",
             "3.5.x",
+            "3.5.9.1",
             "not decided",
         ] {
             assert!(!trusted(text), "{text}");

@@ -2,6 +2,8 @@
 //! on, or end with a justified error. The runs measure their coverage.
 
 mod model;
+#[cfg(feature = "raw")]
+mod responses;
 mod scenarios;
 
 use std::collections::{BTreeMap, VecDeque};
