@@ -36,10 +36,6 @@ pub struct Options {
     pub memtable_bytes: usize,
     /// Maximum number of open tables. Each takes a file descriptor. Default: 512.
     pub max_open_tables: u16,
-    /// Recycle log files, which makes a sync up to 40 % faster. However, the end of a recycled log looks like
-    /// corruption. If the log is really corrupt, everything after that place is lost silently, instead of refusing to
-    /// open. Default: false.
-    pub reuse_log_files: bool,
 }
 
 impl Default for Options {
@@ -49,7 +45,6 @@ impl Default for Options {
             block_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
             max_open_tables: 512,
-            reuse_log_files: false,
         }
     }
 }
@@ -94,12 +89,7 @@ impl Options {
             // A log file is deleted only when both families are flushed. Without this limit, the family with few writes
             // would keep old log files alive.
             options.set_max_total_wal_size(3 * self.memtable_bytes as u64);
-            if self.reuse_log_files {
-                options.set_recycle_log_file_num(2);
-                options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-            } else {
-                options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-            }
+            options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
             options.set_track_and_verify_wals_in_manifest(true);
         } else {
             // Without a log, families must be flushed together to be consistent after a crash.
