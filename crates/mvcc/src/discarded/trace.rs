@@ -492,6 +492,19 @@ mod tests {
     }
 
     #[test]
+    fn deletes_of_several_batches_are_all_recorded() {
+        let keys: Vec<_> = (0..BATCH_BYTES / MAX_KEY_BYTES + 10)
+            .map(|n| format!("{n:05}{}", "x".repeat(MAX_KEY_BYTES - 5)))
+            .collect();
+        let trace = add(Arc::default(), &keys, 7, usize::MAX);
+
+        assert_eq!(trace.offsets.len(), keys.len());
+        for key in [&keys[0], &keys[keys.len() - 1]] {
+            assert_eq!(newest(&trace, KeyInterval::key(key.clone())), Some(7));
+        }
+    }
+
+    #[test]
     fn malformed_entries_are_refused() {
         let entry = |key, scope| TraceEntry {
             key,

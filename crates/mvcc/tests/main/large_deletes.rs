@@ -5,13 +5,14 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::engine::{Durability, EngineEntry, Family};
-use stentor_mvcc::{LeaseId, Options};
+use stentor_mvcc::engine::{Batch, Durability, EngineEntry, Family};
+use stentor_mvcc::{ChangeId, LeaseId, Options, Record};
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
 use crate::application::{Entry, Op, Outcome, Store, apply, read};
+use crate::model::revision;
 
 const KEYS: usize = 300;
 
@@ -220,4 +221,27 @@ fn an_interrupted_delete_leaves_nothing_behind() {
             assert_eq!(in_memory(&store), in_memory(&expected));
         }
     }
+}
+
+#[test]
+fn an_interrupted_first_group_is_rolled_back_in_several_batches() {
+    let disk = Disk::new();
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, "unfinished", []);
+    for sub in 0..25_000 {
+        let id = ChangeId {
+            revision: revision(2),
+            sub,
+        };
+        let tombstone = Record::delete(id, 0, None, "k".into());
+        batch.put(Family::History, id.to_bytes(), tombstone.encode());
+    }
+    let engine = open(&disk, LITTLE).engine();
+    engine.write(batch, Durability::Synced).unwrap();
+    drop(engine);
+
+    let writes_before = disk.writes();
+    let store = open(&disk, LITTLE);
+    assert!(stored(&store) == stored(&open(&Disk::new(), LITTLE)));
+    assert!(disk.writes() > writes_before + 1);
 }

@@ -11,6 +11,7 @@ mod history;
 mod large_deletes;
 mod model;
 mod property;
+mod requests;
 mod snapshots;
 mod space;
 mod storage;

@@ -1,18 +1,26 @@
 //! Snapshots that are truncated, corrupt, interrupted, or restored with options. Complete ones are covered by the
 //! property test.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, Write};
 
+use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
-use stentor_mvcc::engine::Family;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::internal::Footprint;
-use stentor_mvcc::internal::snapshot_header::{HeaderError, read_header};
-use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, Restored, Trailer, restore};
-use stentor_mvcc::{ChangeId, Hashed, LogPosition, Options, Store};
+use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
+use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};
+use stentor_mvcc::internal::snapshot_header::{FORMAT, HeaderError, encode_header, read_header};
+use stentor_mvcc::internal::{Footprint, SnapshotContents, SnapshotWriter, Uncached};
+use stentor_mvcc::snapshot::{
+    RecordAction, RestoreError, RestoreOptions, Restored, SnapshotHeader, Trailer, restore,
+    restore_with,
+};
+use stentor_mvcc::{
+    ChangeId, Hashed, LogPosition, Options, Record, Responses, Store, applied_position,
+};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::storagepb::{Compaction, Progress, SnapshotEnd};
 use stentor_proto::{EtcdError, Revision};
 
 fn engine() -> MemoryEngine {
@@ -90,6 +98,7 @@ fn restored_snapshots_equal_the_original() {
     );
     assert_eq!(snapshot.len() % 512, 0);
     let head = read_header(&mut &snapshot[..]).unwrap();
+    assert_eq!(store.snapshot("9.8.7").unwrap().header(), &head);
     assert_eq!(
         (head.revision, head.compacted_revision, head.total_keys),
         (43, 20, 10)
@@ -340,6 +349,7 @@ fn interrupted_restores_cannot_be_opened() {
             let again =
                 restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
             assert!(matches!(again, RestoreError::NotEmpty), "{again}");
+            assert_eq!(applied_position(&engine).unwrap(), None);
 
             let error = Store::open(engine, Options::default()).err().unwrap();
             assert!(
@@ -431,4 +441,283 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
         matches!(error, RestoreError::Bump { revision: 43, .. }),
         "{error}"
     );
+}
+
+#[test]
+fn a_store_without_history_is_not_overwritten() {
+    let engine = engine();
+    let mut batch = Batch::default();
+    batch.put(Family::Meta, "progress", progress(1));
+    engine.write(batch, Durability::Synced).unwrap();
+
+    let snapshot = bytes(&filled(), 1 << 20);
+    let error = restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap_err();
+    assert!(matches!(error, RestoreError::NotEmpty), "{error}");
+}
+
+#[test]
+fn a_failed_read_of_the_header_is_not_blamed_on_the_snapshot() {
+    let good = encode_header(&header(1));
+    for kept in 0..good.len() {
+        let error = read_header(&mut Failing(&good[..kept])).unwrap_err();
+        assert!(matches!(error, HeaderError::Io(_)), "{kept}: {error}");
+    }
+}
+
+fn header(revision: i64) -> SnapshotHeader {
+    SnapshotHeader {
+        format: FORMAT,
+        revision,
+        compacted_revision: -1,
+        ..Default::default()
+    }
+}
+
+fn progress(revision: i64) -> Vec<u8> {
+    let progress = Progress {
+        revision,
+        ..Default::default()
+    };
+    progress.encode_to_vec()
+}
+
+/// Returns a put of `k`, which was created in revision 2.
+fn change(revision: i64) -> Record {
+    let id = |revision| ChangeId::from(Revision::new(revision).unwrap());
+    let pair = KeyValue {
+        key: "k".into(),
+        create_revision: 2,
+        mod_revision: revision,
+        version: revision - 1,
+        ..Default::default()
+    };
+    let previous = (revision > 2).then(|| id(revision - 1));
+    Record::put(id(revision), 0, previous, &pair)
+}
+
+/// Encodes a short entry of a frame. History is family 0.
+fn entry(family: u8, key: &[u8], value: &[u8]) -> Vec<u8> {
+    [&[family, key.len() as u8, value.len() as u8], key, value].concat()
+}
+
+/// Returns a snapshot of revision 3 with valid checksums, whatever its entries and totals are.
+fn forged(entries: &[Vec<u8>], totals: &[u8]) -> Vec<u8> {
+    let mut bytes = encode_header(&header(3));
+    for (kind, payload) in [(b'E', &entries.concat()[..]), (b'Z', totals)] {
+        let len = payload.len() as u32;
+        let frame = [&[kind][..], &len.to_be_bytes(), payload].concat();
+        bytes.extend(&frame);
+        bytes.extend(crc32c::crc32c(&frame).to_be_bytes());
+    }
+
+    bytes.resize(bytes.len().next_multiple_of(512), 0);
+    bytes
+}
+
+/// Like [`forged`], with the right totals.
+fn with_entries(entries: &[Vec<u8>]) -> Vec<u8> {
+    let count = |family| entries.iter().filter(|entry| entry[0] == family).count() as u64;
+    let totals = SnapshotEnd {
+        history_entries: count(0),
+        meta_entries: count(1),
+    };
+    forged(entries, &totals.encode_to_vec())
+}
+
+#[test]
+fn malformed_snapshots_are_refused_although_their_checksums_are_valid() {
+    let put = |revision| {
+        let record = change(revision);
+        entry(0, &record.id.to_bytes(), &record.encode())
+    };
+    let at = |revision| entry(1, b"progress", &progress(revision));
+    let negative = Compaction {
+        revision: -1,
+        ..Default::default()
+    };
+    let compaction = entry(1, b"compaction", &negative.encode_to_vec());
+    let piece = entry(1, b"discarded/file/\0\0\0\0\0\0\0\x02", b"piece");
+    let bad_pair = [&change(2).encode()[..], &[0xff]].concat();
+    let id = change(2).id.to_bytes();
+    let no_format = SnapshotHeader {
+        format: 0,
+        ..header(3)
+    };
+
+    let good = with_entries(&[at(3), put(2), put(3)]);
+    restored(&good, &RestoreOptions::default()).unwrap();
+
+    let cases = [
+        (encode_header(&no_format), "its header names no format"),
+        (forged(&[at(3)], &[0xff]), "its end is malformed"),
+        (forged(&[at(3)], &[]), "entries are missing"),
+        (with_entries(&[entry(2, b"k", b"v")]), "an unknown family"),
+        (with_entries(&[vec![1]]), "an entry is cut short"),
+        (with_entries(&[vec![1, 1]]), "an entry is cut short"),
+        (
+            with_entries(&[vec![1, 1, 1, b'k']]),
+            "an entry is cut short",
+        ),
+        (
+            with_entries(&[entry(0, b"k", b"")]),
+            "a change without a revision",
+        ),
+        (
+            with_entries(&[put(3), put(2)]),
+            "change 2/0 is out of place",
+        ),
+        (
+            with_entries(&[put(2), put(2)]),
+            "change 2/0 is out of place",
+        ),
+        (with_entries(&[put(4)]), "change 4/0 is out of place"),
+        (with_entries(&[entry(0, &id, b"?")]), "change 2/0: "),
+        (
+            with_entries(&[entry(0, &id, &bad_pair)]),
+            "change 2/0 is not readable",
+        ),
+        (with_entries(&[put(2)]), "it has no revision"),
+        (
+            with_entries(&[at(2)]),
+            "its revisions contradict each other",
+        ),
+        (with_entries(&[at(3), compaction]), "a revision is negative"),
+        (
+            with_entries(&[entry(1, b"progress", &[0xff])]),
+            "a record is malformed",
+        ),
+        (
+            with_entries(&[piece, at(3)]),
+            "a file of tombstones is cut short",
+        ),
+    ];
+    for (snapshot, expected) in cases {
+        let error = restored(&snapshot, &RestoreOptions::default()).err();
+        let says = error.expect(expected).to_string();
+        assert!(
+            says.contains("is damaged") && says.contains(expected),
+            "{expected}: {says}"
+        );
+    }
+}
+
+#[test]
+fn the_contents_of_a_snapshot_end_with_the_first_error() {
+    let record = change(2);
+    let good = entry(0, &record.id.to_bytes(), &record.encode());
+    let snapshot = with_entries(&[entry(0, b"k", b""), good]);
+
+    let mut contents = SnapshotContents::open(&snapshot[..]).unwrap();
+    assert!(contents.next().unwrap().is_err());
+    assert!(contents.next().is_none());
+}
+
+#[test]
+fn records_of_an_extension_are_restored_skipped_or_refused() {
+    for (key, action, expected) in [
+        ("lease", RecordAction::Restore, Some(true)),
+        ("lease", RecordAction::Skip, Some(false)),
+        ("lease", RecordAction::Refuse, None),
+        // This record belongs to the store, and is never part of a snapshot.
+        ("unfinished", RecordAction::Restore, None),
+    ] {
+        let record = entry(1, key.as_bytes(), b"");
+        let snapshot = with_entries(&[record, entry(1, b"progress", &progress(3))]);
+        let engine: &dyn Engine = &engine();
+
+        let options = RestoreOptions::default();
+        let is_restored = match restore_with(&mut &snapshot[..], engine, &options, |_| action) {
+            Ok(_) => Some(engine.get(Family::Meta, key.as_bytes()).unwrap().is_some()),
+            Err(RestoreError::UnknownRecord(unknown)) if unknown == key => None,
+            Err(error) => panic!("{error}"),
+        };
+        assert_eq!(is_restored, expected, "{key}, {action:?}");
+    }
+}
+
+#[test]
+fn a_full_disk_is_not_blamed_on_the_snapshot() {
+    let snapshot = with_entries(&[entry(1, b"lease", b""), entry(1, b"progress", &progress(3))]);
+    let disk = Disk::new();
+    let engine = MemoryEngine::open(&disk).unwrap();
+
+    // The disk fills up once the restore has begun.
+    let fill_disk = |_: &[u8]| {
+        disk.fail_next_sync(Fault::Full);
+        RecordAction::Skip
+    };
+    let options = RestoreOptions::default();
+    let error = restore_with(&mut &snapshot[..], &engine, &options, fill_disk).unwrap_err();
+    assert!(
+        matches!(error, RestoreError::Engine(EngineError::Full(_))),
+        "{error}"
+    );
+}
+
+fn converted(header: &SnapshotHeader, changes: &[Record]) -> io::Result<Vec<u8>> {
+    let mut writer = SnapshotWriter::new(Vec::new(), header, Vec::new())?;
+    for change in changes {
+        writer.put(change)?;
+    }
+    writer.finish()
+}
+
+#[test]
+fn a_converted_snapshot_keeps_its_compaction_and_gets_a_checksum() {
+    let changes = [2, 3, 4].map(change);
+    let header = SnapshotHeader {
+        compacted_revision: 3,
+        logical_bytes: changes.iter().map(Record::logical_bytes).sum(),
+        ..header(4)
+    };
+    let snapshot = converted(&header, &changes).unwrap();
+    let (store, _) = restored(&snapshot, &RestoreOptions::default()).unwrap();
+
+    let original = Store::open(engine(), Options::default()).unwrap();
+    let put = PutRequest {
+        key: "k".into(),
+        ..Default::default()
+    };
+    for _ in &changes {
+        let written = original.write(|group| {
+            group.begin(0, Responses::Dropped);
+            group.put(&put).map(drop)
+        });
+        written.unwrap();
+    }
+    original.compact(Revision::new(3).unwrap()).unwrap();
+
+    assert_eq!(store.view().compacted(), Revision::new(3));
+    assert_eq!(store.view().checksum(), original.view().checksum());
+}
+
+#[test]
+fn a_conversion_fails_if_its_header_is_wrong() {
+    let size = change(2).logical_bytes();
+    for (revision, logical_bytes, expected) in [
+        (2, size - 1, "larger than the header says"),
+        (2, size + 1, "smaller than the header says"),
+        (-2, size, "a negative revision"),
+    ] {
+        let header = SnapshotHeader {
+            logical_bytes,
+            ..header(revision)
+        };
+        let error = converted(&header, &[change(2)]).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn dropping_a_file_from_the_page_cache_loses_nothing() {
+    let written = [vec![1; 3 << 20], vec![2; 3 << 20]].concat();
+    let mut file = Uncached::new(tempfile::tempfile().unwrap());
+    for piece in written.chunks(1 << 20) {
+        file.write_all(piece).unwrap();
+    }
+
+    let mut read = Vec::new();
+    file.rewind().unwrap();
+    file.read_to_end(&mut read).unwrap();
+    assert!(read == written);
 }

@@ -80,10 +80,8 @@ fn record_end(log: &[u8], start: usize) -> Option<usize> {
 
 /// Verifies the masked checksum of a record.
 fn has_valid_checksum(record: &[u8]) -> bool {
-    let Some((stored, rest)) = record.split_first_chunk::<4>() else {
-        return false;
-    };
-    let Some(content) = rest.get(2..) else {
+    // The checksum doesn't cover the two bytes of the length.
+    let Some((stored, [_, _, content @ ..])) = record.split_first_chunk::<4>() else {
         return false;
     };
 
@@ -151,6 +149,16 @@ mod tests {
         headless[10..512].fill(0);
         assert_eq!(first_bad_record(&headless), Some(10..whole.len()));
         assert!(has_hole(&headless, 10..whole.len()));
+    }
+
+    #[test]
+    fn padding_at_the_end_of_a_block_is_not_a_record() {
+        let first = record(&vec![7; BLOCK - HEADER - 3]);
+        let mut log = [first, vec![0; 3], record(b"two")].concat();
+        assert_eq!(first_bad_record(&log), None);
+
+        log[BLOCK] ^= 1;
+        assert_eq!(first_bad_record(&log), Some(BLOCK..log.len()));
     }
 
     #[test]

@@ -123,4 +123,23 @@ mod tests {
             )));
         }
     }
+
+    #[test]
+    fn errors_are_told_apart_by_their_remedy() {
+        let locked = from_text("IO error: While lock file: LOCK".to_owned());
+        assert!(matches!(locked, EngineError::Locked(_)), "{locked}");
+
+        let convert = io_error("write", Path::new("missing"));
+        let full = convert(io::ErrorKind::StorageFull.into());
+        assert!(matches!(full, EngineError::Full(_)), "{full}");
+
+        let too_many = convert(io::Error::other(TOO_MANY_FILES));
+        assert!(
+            matches!(too_many, EngineError::TooManyFiles(_)),
+            "{too_many}"
+        );
+
+        let denied = convert(io::ErrorKind::PermissionDenied.into());
+        assert!(matches!(denied, EngineError::Io(_)), "{denied}");
+    }
 }

@@ -1,7 +1,8 @@
 //! Further tests of the durable engine.
 
-use std::fs;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::super::rocksdb::{Options, RocksDbEngine};
 use super::super::{Batch, Durability, Engine, EngineError, Read};
@@ -354,4 +355,67 @@ fn reclaiming_space_does_not_block_writes() {
         let expected: Vec<String> = (1500..n).map(|n| format!("{n:08}")).collect();
         assert_eq!(keys(&engine, History, "", None), expected.join(" "));
     });
+}
+
+#[test]
+fn a_torn_log_does_not_excuse_damage_in_an_earlier_one() {
+    let directory = Directory::new(Options::default());
+    let engine = directory.engine().unwrap();
+    write_numbers(&engine, 20);
+
+    let damaged = directory.copy();
+    let (path, length) = damaged.log();
+    let mut torn = fs::read(&path).unwrap();
+    torn[512..1024].fill(0);
+    fs::write(damaged.path().join("000999.log"), torn).unwrap();
+    flip(&path, length as usize / 2);
+
+    assert!(matches!(damaged.refusal(), EngineError::Corrupt(_)));
+}
+
+#[test]
+fn a_blob_that_cannot_be_saved_leaves_only_the_earlier_one() {
+    let directory = Directory::new(Options::default());
+    let engine = directory.engine().unwrap();
+    engine
+        .save_blob("index", &mut |out| out.write_all(b"old"))
+        .unwrap();
+
+    let saved = engine.save_blob("index", &mut |out| {
+        out.write_all(b"new")?;
+        out.flush()?;
+        Err(io::ErrorKind::StorageFull.into())
+    });
+    assert!(matches!(saved, Err(EngineError::Full(_))), "{saved:?}");
+
+    let blob = engine.load_blob("index").unwrap().unwrap();
+    assert_eq!(io::read_to_string(blob).unwrap(), "old");
+    assert_eq!(engine.blob_names().unwrap(), ["index"]);
+}
+
+#[test]
+fn history_that_cannot_be_loaded_leaves_no_entries() {
+    let directory = Directory::new(Options::default());
+    let engine = directory.engine().unwrap();
+
+    let mut unsorted = ["b", "a"].into_iter().map(|key| (key.into(), "v".into()));
+    assert!(engine.load_history(&mut unsorted).is_err());
+    assert_eq!(keys(&engine, History, "", None), "");
+}
+
+#[test]
+fn a_view_visits_no_later_writes() {
+    let directory = Directory::new(Options::default());
+    let engine = directory.engine().unwrap();
+    write_numbers(&engine, 1);
+    let view = engine.view();
+    write_numbers(&engine, 2);
+
+    let mut visited = Vec::new();
+    let result = view.visit(History, b"", None, &mut |key, _| {
+        visited.push(key.to_vec());
+        ControlFlow::Continue(())
+    });
+    result.unwrap();
+    assert_eq!(visited, [b"0000"]);
 }

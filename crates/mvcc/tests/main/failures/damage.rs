@@ -6,12 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use prost::Message as _;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};
-use stentor_mvcc::{ChangeId, Error, Hashed, Scrub, Store, verify};
+use stentor_mvcc::{ChangeId, Error, Hashed, Record, Scrub, Store, verify};
 use stentor_proto::Revision;
+use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use stentor_proto::storagepb::Compaction;
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::storagepb::{Compaction, Progress};
 
 use super::{content, everything, open, options, put};
+use crate::application::Leases;
+use crate::model::revision;
 
 fn id(revision: i64) -> [u8; 12] {
     ChangeId {
@@ -246,6 +250,10 @@ fn a_scrub_reads_every_entry_in_bounded_steps() {
         store.put(put("more", "")).unwrap();
     }
     assert!((6..12).contains(&steps), "{steps}");
+    assert!(
+        !scrub.step(&*store.engine(), 0).unwrap(),
+        "it stays complete"
+    );
     for random in 0..20 {
         let copy = disk.copy();
         let engine = MemoryEngine::open(&copy).unwrap();
@@ -255,4 +263,197 @@ fn a_scrub_reads_every_entry_in_bounded_steps() {
             .find(|step| !matches!(step, Ok(true)));
         assert!(last.unwrap().is_err(), "{random}");
     }
+}
+
+/// Returns the record of a put that creates the key `z`.
+fn creation(at: i64, create_revision: i64) -> Vec<u8> {
+    let pair = KeyValue {
+        key: "z".into(),
+        create_revision,
+        mod_revision: at,
+        version: 1,
+        ..Default::default()
+    };
+    Record::put(revision(at).into(), 0, None, &pair)
+        .encode()
+        .into()
+}
+
+/// Returns a record whose key can be read, while the rest of its pair can't.
+fn with_malformed_pair(at: i64) -> Vec<u8> {
+    [creation(at, at), vec![0xff]].concat()
+}
+
+/// Replaces or deletes a record of history, without the knowledge of the store.
+fn overwrite(store: &Store, at: i64, record: Option<Vec<u8>>) {
+    let mut batch = Batch::default();
+    match record {
+        Some(record) => batch.put(Family::History, id(at), record),
+        None => batch.delete(Family::History, id(at)),
+    }
+    store.engine().write(batch, Durability::Synced).unwrap();
+}
+
+#[test]
+fn a_store_whose_records_are_inconsistent_is_refused() {
+    let change = |at, record| (Family::History, id(at).to_vec(), record);
+    let unfinished = || (Family::Meta, b"unfinished".to_vec(), Vec::new());
+    let negative = || {
+        let progress = Progress {
+            revision: -1,
+            ..Default::default()
+        };
+        (Family::Meta, b"progress".to_vec(), progress.encode_to_vec())
+    };
+    let long_key = (Family::History, [&id(2)[..], b"?"].concat(), creation(2, 2));
+
+    let cases = [
+        (vec![change(3, creation(3, 3))], "history has 3/0, beyond"),
+        // An interrupted delete leaves only tombstones, so a put must not be rolled back with them.
+        (
+            vec![change(3, creation(3, 3)), unfinished()],
+            "history has 3/0, beyond",
+        ),
+        (vec![negative()], "the revision is negative"),
+        (vec![negative(), unfinished()], "the revision is negative"),
+        (vec![long_key], "history has the key"),
+        (
+            vec![change(2, creation(2, -1))],
+            "a negative create revision",
+        ),
+        (
+            vec![change(2, creation(2, 9))],
+            "the changes of a key are malformed",
+        ),
+        (
+            vec![change(2, with_malformed_pair(2))],
+            "change 2/0 is not readable",
+        ),
+    ];
+    for (entries, expected) in cases {
+        let disk = Disk::new();
+        let store = open(&disk).unwrap();
+        store.put(put("z", "")).unwrap();
+
+        let mut batch = Batch::default();
+        for (family, key, value) in entries {
+            batch.put(family, key, value);
+        }
+        store.engine().write(batch, Durability::Synced).unwrap();
+        drop(store);
+
+        let error = open(&disk).err().expect(expected);
+        assert!(
+            error.is_damage() && error.to_string().contains(expected),
+            "{expected}: {error}"
+        );
+    }
+}
+
+#[test]
+fn a_store_that_has_lost_the_lease_of_a_key_is_refused() {
+    let store = open(&Disk::new()).unwrap();
+    store
+        .put(PutRequest {
+            lease: 5,
+            ..put("a", "1")
+        })
+        .unwrap();
+    let engine = store.engine();
+    drop(store);
+
+    let error = Store::<Leases>::open_with(engine, options()).err().unwrap();
+    assert!(
+        error
+            .to_string()
+            .contains("key a names a lease that is gone"),
+        "{error}"
+    );
+}
+
+#[test]
+fn reads_of_many_records_never_leave_out_a_bad_one() {
+    type Read = fn(&Store) -> Result<(), Error>;
+    let range: Read = |store| store.view().range(&everything()).map(drop);
+    let sorted: Read = |store| {
+        let by_value = RangeRequest {
+            sort_target: SortTarget::Value.into(),
+            sort_order: SortOrder::Ascend.into(),
+            ..everything()
+        };
+        store.view().range(&by_value).map(drop)
+    };
+    let records: Read = |store| {
+        let ids = [4, 5, 6].map(|at| ChangeId::from(revision(at)));
+        store.view().records(&ids, usize::MAX).map(drop)
+    };
+
+    let cases = [
+        (range, None),
+        (range, Some(b"?".to_vec())),
+        (sorted, None),
+        (sorted, Some(b"?".to_vec())),
+        (sorted, Some(with_malformed_pair(5))),
+        (records, None),
+    ];
+    for (case, (read, record)) in cases.into_iter().enumerate() {
+        let store = open(&Disk::new()).unwrap();
+        // A few pairs would be read one by one.
+        for n in 0..20 {
+            let key = format!("{n:02}").into();
+            store
+                .put(PutRequest {
+                    key,
+                    ..put("", "v")
+                })
+                .unwrap();
+        }
+        let count = reports(&store);
+        overwrite(&store, 5, record);
+
+        let says = read(&store).unwrap_err().to_string();
+        assert!(
+            says.contains("change 5/0 is not readable"),
+            "case {case}: {says}"
+        );
+        assert_eq!(count(), 1, "case {case}");
+    }
+}
+
+#[test]
+fn a_missing_previous_pair_is_damage_unless_the_change_is_compacted() {
+    for (compacted, expected_reports) in [(3, 1), (4, 0)] {
+        let store = open(&Disk::new()).unwrap();
+        for value in ["1", "2", "3"] {
+            store.put(put("a", value)).unwrap();
+        }
+        let change = store.view().record(revision(3).into()).unwrap();
+        store.compact(revision(compacted)).unwrap();
+        let count = reports(&store);
+        overwrite(&store, 2, None);
+
+        assert!(store.view().pair_before(&change).is_err());
+        assert_eq!(count(), expected_reports, "compacted at {compacted}");
+    }
+}
+
+#[test]
+fn a_compaction_reports_a_malformed_record_that_the_previous_one_has_kept() {
+    let disk = Disk::new();
+    let store = open(&disk).unwrap();
+    for value in ["1", "2", "3"] {
+        store.put(put("a", value)).unwrap();
+    }
+    store.compact(revision(3)).unwrap();
+    store.finish_compactions().unwrap();
+    drop(store);
+
+    // After a restart, the size of the kept record has to be read again.
+    let store = open(&disk).unwrap();
+    let count = reports(&store);
+    overwrite(&store, 2, Some(b"?".to_vec()));
+    store.compact(revision(4)).unwrap();
+
+    assert!(store.finish_compactions().unwrap_err().is_damage());
+    assert_eq!(count(), 1);
 }

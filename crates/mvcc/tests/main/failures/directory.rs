@@ -194,3 +194,48 @@ fn a_scrub_finds_files_that_are_lost_while_the_store_is_open() {
         );
     }
 }
+
+#[test]
+fn a_scrub_finds_files_that_are_changed_while_the_store_is_open() {
+    for (changed, bytes, expected) in [
+        (".sst", "cut", "has 3 bytes instead of"),
+        (
+            "CURRENT",
+            "MANIFEST-000000\n",
+            "names MANIFEST-000000 instead of",
+        ),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path()).unwrap();
+        store.put(super::put("k", "v")).unwrap();
+        store.flush().unwrap();
+
+        let mut names = files(directory.path()).into_keys();
+        let name = names.rfind(|name| name.ends_with(changed)).unwrap();
+        fs::write(directory.path().join(name), bytes).unwrap();
+
+        let error = Scrub::default().step(&*store.engine(), 0).unwrap_err();
+        assert!(
+            error.is_damage() && error.to_string().contains(expected),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn a_checkpoint_that_cannot_be_opened_is_ignored() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path()).unwrap();
+    store.put(super::put("k", "v")).unwrap();
+    store.checkpoint_index().unwrap();
+    drop(store);
+
+    // Unlike missing permissions, a link to itself also stops root.
+    let checkpoint = directory.path().join("STENTOR-INDEX");
+    fs::remove_file(&checkpoint).unwrap();
+    std::os::unix::fs::symlink(&checkpoint, &checkpoint).unwrap();
+
+    let store = open(directory.path()).unwrap();
+    assert_eq!(store.index_checkpoint(), None);
+    assert_eq!(content(&store), "k=v");
+}

@@ -7,6 +7,8 @@ mod directory;
 #[cfg(feature = "rocksdb")]
 mod files;
 mod reads;
+#[cfg(feature = "rocksdb")]
+mod salvage;
 mod writes;
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};

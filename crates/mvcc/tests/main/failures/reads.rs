@@ -1,8 +1,9 @@
 //! Reads that fail while a group is evaluated: the store must remain unchanged and continue.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::MemoryEngine;
@@ -10,7 +11,8 @@ use stentor_mvcc::engine::{
     Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan,
     Sizes,
 };
-use stentor_mvcc::{CompactionStep, Error, Hashed};
+use stentor_mvcc::snapshot::{RestoreOptions, restore};
+use stentor_mvcc::{CompactionStep, Error, Gap, Hashed, Missed};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
@@ -18,7 +20,7 @@ use stentor_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::{content, everything, options, put};
 use crate::application::{self, Applied, Entry, Op, Outcome, Store};
@@ -29,6 +31,8 @@ struct Faulty {
     /// Number of reads until the failure; negative if there is none.
     left: AtomicI64,
     panics: bool,
+    /// While this is set, no blob can be read, even if it is open already.
+    are_blobs_failing: Arc<AtomicBool>,
 }
 
 impl Faulty {
@@ -38,6 +42,7 @@ impl Faulty {
             engine,
             left: AtomicI64::new(-1),
             panics,
+            are_blobs_failing: Arc::default(),
         })
     }
 
@@ -98,7 +103,11 @@ impl Engine for Faulty {
     }
 
     fn load_blob(&self, name: &str) -> Result<Option<Box<dyn Blob>>, EngineError> {
-        self.engine.load_blob(name)
+        let Some(blob) = self.engine.load_blob(name)? else {
+            return Ok(None);
+        };
+        let is_failing = self.are_blobs_failing.clone();
+        Ok(Some(Box::new(FaultyBlob { blob, is_failing })))
     }
 
     fn blob_names(&self) -> Result<Vec<String>, EngineError> {
@@ -115,6 +124,38 @@ impl Engine for Faulty {
 
     fn sizes(&self) -> Result<Sizes, EngineError> {
         self.engine.sizes()
+    }
+}
+
+struct FaultyBlob {
+    blob: Box<dyn Blob>,
+    is_failing: Arc<AtomicBool>,
+}
+
+impl FaultyBlob {
+    fn check(&self) -> io::Result<()> {
+        if self.is_failing.load(Ordering::SeqCst) {
+            return Err(io::Error::other("simulated, during a read"));
+        }
+        Ok(())
+    }
+}
+
+impl io::Read for FaultyBlob {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.check()?;
+        self.blob.read(buffer)
+    }
+}
+
+impl Blob for FaultyBlob {
+    fn size(&self) -> io::Result<u64> {
+        self.blob.size()
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.check()?;
+        self.blob.read_exact_at(buffer, offset)
     }
 }
 
@@ -497,4 +538,37 @@ fn failed_reads_affect_no_other_reads() {
     });
     all(&|| Store::open_with(engine.clone(), options()).map(drop));
     execute(&store, Op::Put(put("f", "1"))).unwrap();
+}
+
+#[test]
+fn a_replica_knows_that_it_lacks_the_tombstones_that_could_not_be_sent() {
+    for (is_failing, expected) in [(false, Missed::LastChanges), (true, Missed::Unknown)] {
+        let engine = Faulty::new(false);
+        let store = filled(&engine);
+        execute(&store, Op::DeleteRange(delete_with_prev_kv("c"))).unwrap();
+        let deleted = store.view().revision();
+        for value in ["2", "3"] {
+            execute(&store, Op::Put(put("d", value))).unwrap();
+        }
+        let compacted = store.view().revision();
+        execute(&store, Op::Compact(compacted.get())).unwrap();
+        store.finish_compactions().unwrap();
+
+        engine.are_blobs_failing.store(is_failing, Ordering::SeqCst);
+        let snapshot = store.replica_snapshot("test", &store.view(), Vec::new());
+        let mut snapshot = snapshot.unwrap();
+        let mut bytes = Vec::new();
+        while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
+            bytes.extend(chunk);
+        }
+
+        let target = MemoryEngine::default();
+        restore(&mut &bytes[..], &target, &RestoreOptions::default()).unwrap();
+        let replica = stentor_mvcc::Store::open(target, options()).unwrap();
+        assert_eq!(content(&replica), content(&store));
+
+        let mut gap = Gap::new(KeyInterval::key("c"), deleted..compacted);
+        let missed = replica.view().survey(&mut gap, usize::MAX).unwrap();
+        assert_eq!(missed, Some(expected));
+    }
 }

@@ -153,3 +153,55 @@ fn failing_to_reclaim_space_keeps_everything_readable() {
         .unwrap();
     assert_eq!(before.value, "2");
 }
+
+/// Returns a store with a compaction whose space is not reclaimed yet.
+fn compacted(disk: &Disk) -> Store {
+    let store = open(disk).unwrap();
+    for value in ["1", "2", "3", "4"] {
+        store.put(put("a", value)).unwrap();
+    }
+    store.compact(Revision::new(5).unwrap()).unwrap();
+    store
+}
+
+#[test]
+fn reclaiming_space_resumes_whichever_write_has_failed() {
+    let expected = compacted(&Disk::new());
+    expected.finish_compactions().unwrap();
+
+    for writes in 1.. {
+        let disk = Disk::new();
+        let store = compacted(&disk);
+        disk.set_full_after(writes);
+        let Err(error) = store.finish_compactions() else {
+            assert!(writes > 3, "only {writes} writes");
+            break;
+        };
+        assert!(
+            matches!(error, Error::Engine(EngineError::Full(_))),
+            "{error}"
+        );
+
+        disk.set_full(false);
+        store.finish_compactions().unwrap();
+        assert_eq!(content(&store), "a=4");
+        assert_eq!(
+            store.view().logical_bytes(),
+            expected.view().logical_bytes(),
+            "after {writes} writes"
+        );
+    }
+}
+
+#[test]
+fn no_space_is_reclaimed_after_a_failed_write() {
+    let disk = Disk::new();
+    let store = compacted(&disk);
+    store.compact_step(1).unwrap();
+    disk.fail_next_write(Fault::Io);
+    store.put(put("b", "1")).unwrap_err();
+
+    let writes = disk.writes();
+    assert!(store.compact_step(10).is_err());
+    assert_eq!(disk.writes(), writes);
+}

@@ -3,7 +3,7 @@
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Family};
 use stentor_mvcc::snapshot::RestoreOptions;
-use stentor_mvcc::{Missed, Options, Store};
+use stentor_mvcc::{ChangeId, Missed, Options, Store};
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -276,4 +276,18 @@ fn a_restored_store_forgets_nothing_if_it_restarts_before_reclaiming() {
     store.compact(revision(6)).unwrap();
     drop(store);
     assert_eq!(first_start(&open(&disk), "quiet"), 6);
+}
+
+#[test]
+fn a_survey_that_cannot_read_a_change_fails() {
+    let disk = Disk::new();
+    let store = open(&disk);
+    put(&store, "quiet");
+    compact(&store);
+    drop(store);
+
+    let view = open(&disk).view();
+    disk.damage(Family::History, &ChangeId::from(revision(2)).to_bytes());
+    let mut gap = gap_of(&view, &KeyInterval::key("quiet"), revision(2));
+    assert!(view.survey(&mut gap, usize::MAX).unwrap_err().is_damage());
 }

@@ -61,6 +61,7 @@ pub(crate) fn check(
     while !gap.is_done() {
         changes.extend(next_page(view, &mut gap, page_bytes).unwrap());
     }
+    assert_eq!(next_page(view, &mut gap, page_bytes), Some(Vec::new()));
     assert!(from >= view.reach().oldest_known_revision);
     assert_eq!(
         (missed, changes),

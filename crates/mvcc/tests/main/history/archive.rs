@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Fault, MemoryEngine};
+use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_mvcc::history::{
-    ArchiveStep, Error, PAGE_BYTES, Retention, SetAsideReason, Space, TreeEntry,
+    ArchiveStep, Error, PAGE_BYTES, Retention, Search, SetAsideReason, Space, TreeEntry,
 };
 use stentor_mvcc::snapshot::restore;
 use stentor_mvcc::{ChangeId, CompactionStep};
@@ -358,4 +358,142 @@ fn pages_are_bounded_by_size() {
         .read(|timeline| timeline.range(&KeyInterval::all(), newest, 100))
         .unwrap();
     assert_eq!((page.items.len(), page.next), (2, Some(Bytes::from("c"))));
+}
+
+/// Writes to the archive without its knowledge, and starts again.
+fn tampered(fixture: Fixture, change: fn(&mut Batch)) -> Fixture {
+    let disk = fixture.archive_disk.disk();
+    disk.write_back();
+    disk.crash();
+
+    let mut batch = Batch::default();
+    change(&mut batch);
+    let engine = MemoryEngine::open(&disk).unwrap();
+    engine.write(batch, Durability::Synced).unwrap();
+    drop(engine);
+
+    fixture.crash_as(1)
+}
+
+fn id(number: i64) -> [u8; 12] {
+    ChangeId::from(revision(number)).to_bytes()
+}
+
+#[test]
+fn an_archive_whose_state_is_missing_or_malformed_is_set_aside() {
+    let changes: [fn(&mut Batch); 3] = [
+        |batch| batch.delete(Family::Meta, "archive"),
+        |batch| batch.put(Family::Meta, "archive", "?"),
+        |batch| batch.put(Family::Meta, "ages", "?"),
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let fixture = tampered(with_history(), change);
+        assert_eq!(
+            fixture.step().unwrap(),
+            ArchiveStep::SetAside(SetAsideReason::Damaged),
+            "case {case}"
+        );
+    }
+}
+
+#[test]
+fn a_reader_that_finds_an_inconsistent_archive_continues_without_it() {
+    let changes: [fn(&mut Batch); 3] = [
+        |batch| batch.delete(Family::History, id(5)),
+        |batch| batch.put(Family::History, id(5), "?"),
+        // An entry of the index whose key has a zero that isn't escaped.
+        |batch| {
+            batch.put(
+                Family::Meta,
+                [&b"kj\0j\0\0"[..], &id(5).map(|byte| !byte)].concat(),
+                [0],
+            )
+        },
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let fixture = tampered(with_history(), change);
+        fixture.settle().unwrap();
+
+        let read = fixture.read(|timeline| timeline.range(&KeyInterval::all(), revision(5), 10));
+        assert!(matches!(read, Err(Error::TooOld { .. })), "case {case}");
+        assert_eq!(
+            fixture.step().unwrap(),
+            ArchiveStep::SetAside(SetAsideReason::Damaged),
+            "case {case}"
+        );
+    }
+}
+
+#[test]
+fn an_archive_that_misses_an_expiring_change_is_set_aside() {
+    let mut fixture = Fixture::new(Retention {
+        age: Duration::from_secs(10),
+        ..UNLIMITED
+    });
+    for value in ["a", "b", "c"] {
+        fixture.put("k", value);
+    }
+    fixture.compact();
+    fixture.pass(1_000);
+
+    let mut fixture = tampered(fixture, |batch| batch.delete(Family::History, id(2)));
+    fixture.pass(1_000);
+    assert_eq!(fixture.archive_disk.count_set_aside(), 0);
+    fixture.pass(20_000);
+    assert_eq!(fixture.archive_disk.count_set_aside(), 1);
+}
+
+#[test]
+fn changes_can_be_read_from_the_next_revision_but_not_from_later_ones() {
+    let fixture = with_history();
+    let from = |start| {
+        fixture.read(|timeline| {
+            timeline.changes(&KeyInterval::all(), revision(start).into(), false, 10)
+        })
+    };
+
+    assert!(from(12).unwrap().items.is_empty());
+    assert!(matches!(from(13), Err(Error::Future { newest }) if newest == revision(11)));
+}
+
+#[test]
+fn a_search_of_keys_ignores_values() {
+    let fixture = Fixture::new(UNLIMITED);
+    fixture.put("needle", "needle");
+    let newest = fixture.put("other", "needle");
+
+    let search = Search {
+        text: b"needle",
+        in_values: false,
+        match_case: true,
+    };
+    let searched =
+        fixture.read(|timeline| timeline.search(&[KeyInterval::all()], newest, search, 10));
+    let matches = searched.unwrap().page.items;
+    let found: Vec<_> = matches
+        .iter()
+        .map(|found| (found.record.key(), found.in_value))
+        .collect();
+    assert_eq!(found, [(&b"needle"[..], None)]);
+}
+
+#[test]
+fn a_bad_record_in_a_view_of_the_archive_sets_it_aside() {
+    let changes: [fn(&mut Batch); 2] = [
+        |batch| batch.delete(Family::History, id(5)),
+        |batch| batch.put(Family::History, id(5), "?"),
+    ];
+    for change in changes {
+        let fixture = tampered(with_history(), change);
+        fixture.settle().unwrap();
+
+        let read = fixture
+            .archive
+            .with_view(|view| view.record(revision(5).into()));
+        assert!(read.unwrap().unwrap_err().is_damage());
+        assert_eq!(
+            fixture.step().unwrap(),
+            ArchiveStep::SetAside(SetAsideReason::Damaged)
+        );
+    }
 }

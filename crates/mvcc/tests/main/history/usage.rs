@@ -250,3 +250,39 @@ fn estimates_add_up_to_the_size_of_the_store() {
         largest(&fixture, "", Precision::Exact).history_bytes.value,
     );
 }
+
+#[test]
+fn watchers_of_too_many_rows_still_count_towards_the_total() {
+    let fixture = Fixture::new(UNLIMITED);
+    let watchers: Vec<_> = (0..10_005)
+        .map(|n| KeyInterval::key(format!("/{n}")))
+        .collect();
+
+    let found = measure(&fixture, "/", Precision::Sampled, &watchers);
+    assert_eq!(found.total.watchers.value, 10_005);
+    assert!(found.rows.iter().all(|row| row.watchers.is_estimate));
+}
+
+#[test]
+fn watchers_that_another_member_has_grouped_more_widely_belong_to_no_row() {
+    let fixture = Fixture::new(UNLIMITED);
+    fixture.put("/a/x/1", "");
+    fixture.put("/a/y/1", "");
+
+    // This member splits `/a/`, which has all keys. The other one doesn't have them yet.
+    let behind = Fixture::new(UNLIMITED).store.view();
+    let theirs = watched(&behind, b"/", |visit| visit(&KeyInterval::key("/a/x/1")));
+    let view = fixture.store.view();
+    let found = usage(
+        &view,
+        b"/",
+        Precision::Exact,
+        fixture.now_ms,
+        &[],
+        &[theirs],
+    )
+    .unwrap();
+
+    assert_eq!(row(&found, "/a/x/").watchers, exact(0));
+    assert_eq!(found.others.watchers, exact(1));
+}
