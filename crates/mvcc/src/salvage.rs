@@ -339,3 +339,27 @@ impl Survey {
         Ok(bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::rocksdb::{Options, RocksDbEngine};
+
+    #[test]
+    fn losses_on_both_sides_of_a_readable_change_are_reported_as_one_range() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("data");
+        drop(RocksDbEngine::open(&path, &Options::replayed()).unwrap());
+        let remains = Remains::open(&path, &directory.path().join("links")).unwrap();
+
+        let revision = |n| Revision::new(n).unwrap();
+        let id = |n| ChangeId::from(revision(n));
+        let mut survey = Survey::new(remains, Revision::ZERO);
+        survey.readable_ids = vec![id(2), id(4), id(6)];
+
+        let gap = id(2).to_bytes().to_vec()..id(6).to_bytes().to_vec();
+        survey.note_losses_in(&gap, revision(6));
+        assert_eq!(survey.losses.revisions, [revision(3)..=revision(5)]);
+        assert_eq!(survey.losses.unknown_until, Some(revision(5)));
+    }
+}

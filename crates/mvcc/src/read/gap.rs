@@ -343,3 +343,22 @@ fn any_within(limit: usize, mut checks: impl Iterator<Item = bool>) -> Option<bo
 fn unreadable_as_compacted(_: io::Error) -> Error {
     EtcdError::Compacted.into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rest_of_a_range_keeps_its_end() {
+        for (range, rest) in [
+            (KeyInterval::key("b"), KeyInterval::key("b")),
+            (
+                KeyInterval::interval("a", "c"),
+                KeyInterval::interval("b", "c"),
+            ),
+            (KeyInterval::from_key("a"), KeyInterval::from_key("b")),
+        ] {
+            assert_eq!(rest_from(&range, "b".into()), rest);
+        }
+    }
+}

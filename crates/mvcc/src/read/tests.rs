@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{
 
 use crate::engine::memory::MemoryEngine;
 use crate::internal::{FirstPairs, TwoPassEncoder};
-use crate::{Options, Store, work};
+use crate::{CompactionStep, Options, Store, work};
 
 fn key(n: u32) -> Bytes {
     format!("k{n:04}").into()
@@ -259,4 +259,68 @@ fn the_cache_is_bounded() {
         "{}",
         store.cache_bytes()
     );
+}
+
+#[test]
+fn the_second_pass_has_an_estimate_only_if_it_must_sort_again() {
+    let store = filled(300, 0);
+    for (target, must_sort) in [(SortTarget::Key, false), (SortTarget::Mod, true)] {
+        let request = RangeRequest {
+            sort_order: SortOrder::Descend as i32,
+            sort_target: target as i32,
+            ..all()
+        };
+        let mut encoder = encoder(&store, &request);
+        while !encoder.is_measured() {
+            encoder.measure(1_000).unwrap();
+            encoder.shrink_to(0);
+        }
+        encoder.shrink_order_to(0);
+        encoder.take(usize::MAX, &mut Vec::new());
+
+        assert_eq!(encoder.estimate() > 0, must_sort, "{target:?}");
+    }
+}
+
+#[test]
+fn a_response_that_starts_to_follow_after_a_compaction_does_not_delay_it() {
+    let store = filled(3, 0);
+    let expected = list(&store, &all());
+    let mut encoder = encoder(&store, &all());
+    for n in 0..3 {
+        put(&store, n, Vec::new());
+    }
+    store.compact(store.view().revision()).unwrap();
+
+    assert_eq!(encoder.follow(&store.view()).indexes.len(), 1);
+    loop {
+        match store.compact_step(1_000).unwrap() {
+            CompactionStep::Idle => break,
+            step => assert_ne!(step, CompactionStep::Waiting),
+        }
+    }
+
+    let message = encoder.into_vec().unwrap();
+    assert_eq!(RangeResponse::decode(&message[..]).unwrap(), expected);
+}
+
+#[test]
+fn a_key_that_is_created_again_has_no_previous_pair() {
+    for cache_bytes in [0, 1 << 20] {
+        let store = filled(1, cache_bytes);
+        let delete = DeleteRangeRequest {
+            key: key(0),
+            ..Default::default()
+        };
+        store.delete_range(delete).unwrap();
+        put(&store, 0, Vec::new());
+
+        let view = store.view();
+        let created = view.record(view.revision().into()).unwrap();
+        let tombstone = view.record(created.previous.unwrap()).unwrap();
+        view.state().cache.offer(&tombstone);
+
+        assert_eq!(view.pairs_before(&[&created], usize::MAX).unwrap(), [None]);
+        assert_eq!(view.pair_before(&created).unwrap(), None);
+    }
 }

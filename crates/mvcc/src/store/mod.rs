@@ -680,3 +680,35 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     batch.put(Family::Meta, meta::PROGRESS, progress);
     batch
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::engine::memory::MemoryEngine;
+
+    #[test]
+    fn a_write_fails_if_the_thread_that_commits_its_group_panics() {
+        let store = Store::open(MemoryEngine::default(), Options::default()).unwrap();
+        let write = || store.execute::<()>(|_| panic!("simulated panic"));
+
+        let results = thread::scope(|scope| {
+            // Both writes queue up behind the lock, so whichever thread gets it takes them both.
+            let writer = store.writer();
+            let threads = [scope.spawn(write), scope.spawn(write)];
+            while store.queue.lock().len() < threads.len() {
+                thread::yield_now();
+            }
+            drop(writer);
+
+            threads.map(|thread| thread.join())
+        });
+
+        let returned: Vec<_> = results.into_iter().flatten().collect();
+        assert!(
+            matches!(returned[..], [Err(Error::Bug { .. })]),
+            "{returned:?}"
+        );
+    }
+}

@@ -526,4 +526,13 @@ mod tests {
         }
         assert!(merge.next().unwrap().is_none());
     }
+
+    #[test]
+    fn a_key_cannot_share_more_than_the_previous_key_has() {
+        let mut key = b"ab".to_vec();
+        take_key(&mut &[2, 1, b'c'][..], &mut key).unwrap();
+        assert_eq!(key, b"abc");
+
+        assert!(take_key(&mut &[4, 1, b'd'][..], &mut key).is_err());
+    }
 }

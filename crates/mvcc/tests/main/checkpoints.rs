@@ -3,16 +3,18 @@
 
 use std::io::{Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
-use stentor_mvcc::engine::{Durability, Engine, EngineError};
+use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError};
+use stentor_mvcc::internal::import::{self, CommonStart, Extent};
 use stentor_mvcc::{Error, Options, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, LogPosition, Revision};
 
 use crate::property::verify;
 
@@ -359,5 +361,68 @@ fn checkpoints_of_another_store_or_time_are_ignored() {
     for other in [twin, later] {
         save(&own, &saved(&other));
         assert_eq!(open(&own).index_checkpoint(), None);
+    }
+}
+
+#[test]
+fn an_import_completes_without_a_checkpoint_whose_header_is_malformed() {
+    let source = open(&Disk::new());
+    put(&source, "key", 0);
+    let view = source.view();
+    let extent = Extent {
+        revision: view.revision(),
+        compacted: None,
+    };
+    let records = view.history(Revision::FIRST, view.revision()).unwrap();
+
+    let disk = Disk::new();
+    import::load(&MemoryEngine::open(&disk).unwrap(), extent, records).unwrap();
+    // The header is an empty block, with the right checksum.
+    save(&disk, &[&b"STENTORIDX1\n"[..], &[0; 8]].concat());
+
+    let start = CommonStart {
+        compacted: None,
+        applied: LogPosition::default(),
+        history_sum: 1,
+    };
+    import::complete(&MemoryEngine::open(&disk).unwrap(), start, Batch::default()).unwrap();
+
+    let store = open(&disk);
+    assert_eq!(store.index_checkpoint(), None);
+    assert_eq!(verify::index(&store.view()), verify::index(&view));
+}
+
+#[test]
+fn a_stop_while_a_checkpoint_is_loaded_is_not_taken_for_damage() {
+    let disk = Disk::new();
+    let store = open(&disk);
+    let leased = |n: u32| PutRequest {
+        key: format!("{n:04}").into(),
+        lease: 5,
+        ..Default::default()
+    };
+    store
+        .write(|group| (0..5_000).try_for_each(|n| group.put(&leased(n)).map(drop)))
+        .unwrap();
+    store.checkpoint_index().unwrap();
+    drop(store);
+
+    // Only one check says to stop, so a rebuild from all of history would succeed.
+    for check in 0.. {
+        let left = Arc::new(AtomicI64::new(check));
+        let counter = left.clone();
+        let mut options = Options::default();
+        options.is_stopping = Arc::new(move || counter.fetch_sub(1, Ordering::SeqCst) == 0);
+
+        let error = Store::open(MemoryEngine::open(&disk).unwrap(), options).err();
+        if left.load(Ordering::SeqCst) >= 0 {
+            assert!(check > 0 && error.is_none(), "check {check}: {error:?}");
+            break;
+        }
+
+        assert!(
+            matches!(error, Some(Error::Refused(EtcdError::Stopped))),
+            "check {check}: {error:?}"
+        );
     }
 }

@@ -487,4 +487,23 @@ mod tests {
         );
         assert_eq!(started.unwrap(), 0, "all reads share one limit");
     }
+
+    #[test]
+    fn slow_lookups_in_memory_do_not_count_as_waiting_for_the_disk() {
+        let waited = |took| {
+            has_waited(
+                Cost {
+                    lookups: 1,
+                    bytes: 0,
+                },
+                took,
+            )
+        };
+        assert!(!waited(Duration::ZERO));
+
+        // The first calls may have to load their own code from the disk.
+        let always_waits = (0..100).all(|_| waited(SLOW_LOOKUP));
+        let system_tells = fs::read("/proc/thread-self/io").is_ok();
+        assert_eq!(always_waits, !system_tells);
+    }
 }

@@ -419,3 +419,20 @@ fn a_view_visits_no_later_writes() {
     result.unwrap();
     assert_eq!(visited, [b"0000"]);
 }
+
+#[test]
+fn a_blob_that_is_synced_while_it_grows_is_saved_whole() {
+    let directory = Directory::new(Options::default());
+    let engine = directory.engine().unwrap();
+    let parts = ["a", "b", "c"].map(|letter| letter.repeat(2 << 20));
+
+    let saved = engine.save_blob("index", &mut |out| {
+        parts
+            .iter()
+            .try_for_each(|part| out.write_all(part.as_bytes()))
+    });
+    saved.unwrap();
+
+    let blob = engine.load_blob("index").unwrap().unwrap();
+    assert!(io::read_to_string(blob).unwrap() == parts.concat());
+}

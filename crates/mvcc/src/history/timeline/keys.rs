@@ -152,3 +152,27 @@ impl<'a> ArchivedKeys<'a> {
         Ok(Some((key, put)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::memory::{Disk, MemoryEngine};
+    use crate::engine::{Batch, Durability, Engine};
+
+    #[test]
+    fn damage_in_the_index_of_the_archive_is_reported_as_damage() {
+        let disk = Disk::new();
+        let archive = MemoryEngine::open(&disk).unwrap();
+        let entry = archive_format::index_position(b"key", Revision::FIRST);
+        let mut batch = Batch::default();
+        batch.put(Family::Meta, &entry, "");
+        archive.write(batch, Durability::Synced).unwrap();
+        disk.damage(Family::Meta, &entry);
+
+        let error = ArchivedKeys::new(&archive, &KeyInterval::all(), Revision::FIRST).err();
+        assert!(
+            matches!(&error, Some(Error::Store(cause @ crate::Error::Engine(_))) if cause.is_damage()),
+            "{error:?}"
+        );
+    }
+}

@@ -262,3 +262,25 @@ fn affordable_reads(view: &View, attempt: (u64, u64)) -> u64 {
     let typical_bytes = view.counted_bytes() / (view.index().keys() + revisions).max(1);
     max_versions.min(max_bytes / typical_bytes.max(1))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::Figure;
+
+    #[test]
+    fn estimates_are_scaled_to_the_total_unless_they_are_much_too_low() {
+        for (estimate, is_close, expected) in
+            [(900, true, 1_000), (5_000, false, 1_000), (100, false, 100)]
+        {
+            let mut sizes = RowSizes::default();
+            sizes.others.current_bytes = Figure {
+                value: estimate,
+                is_estimate: true,
+            };
+
+            assert_eq!(sizes.scale_to_total(1_000), is_close, "{estimate}");
+            assert_eq!(sizes.others.current_bytes.value, expected, "{estimate}");
+        }
+    }
+}

@@ -2,9 +2,10 @@
 
 use stentor_proto::{KeyInterval, Revision};
 
+use super::super::node::Shape;
 use super::super::reached::{Point, times};
 use super::super::{Builder, FoundPut, KeyIndex};
-use super::{id, rev};
+use super::{SMALL, id, rev};
 use crate::key_index::Direction;
 
 const KEYS: i64 = 100_000;
@@ -216,4 +217,24 @@ fn an_old_view_costs_only_the_nodes_that_have_changed() {
         old.memory_bytes_beside(&KeyIndex::new()),
         old.memory_bytes()
     );
+}
+
+#[test]
+fn a_search_for_changes_gives_up_if_they_are_in_too_many_leaves() {
+    const KEYS: u32 = 20_000;
+
+    // A leaf has room for at most two of these keys.
+    let shape = Shape {
+        leaf: 2,
+        ..Shape::DEFAULT
+    };
+    let mut index = Builder::with_limits(shape, SMALL.1).finish();
+    for n in 0..KEYS {
+        index.put(&n.to_be_bytes(), id(2, n));
+    }
+
+    let search = |range| index.changes_since(&range, rev(2), usize::MAX);
+    let few = KeyInterval::interval(vec![0], 100_u32.to_be_bytes().to_vec());
+    assert_eq!(search(few).map(|found| found.len()), Some(100));
+    assert_eq!(search(KeyInterval::all()), None);
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::MemoryEngine;
@@ -11,6 +11,8 @@ use stentor_mvcc::engine::{
     Batch, Blob, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan,
     Sizes,
 };
+use stentor_mvcc::history::{self, Precision};
+use stentor_mvcc::internal::{cost, work};
 use stentor_mvcc::snapshot::{RestoreOptions, restore};
 use stentor_mvcc::{CompactionStep, Error, Gap, Hashed, Missed};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -33,6 +35,10 @@ struct Faulty {
     panics: bool,
     /// While this is set, no blob can be read, even if it is open already.
     are_blobs_failing: Arc<AtomicBool>,
+    /// While this is set, no space can be reclaimed and no blob removed.
+    is_cleanup_failing: AtomicBool,
+    /// Bytes that history seems to take beyond its entries, until they are reclaimed.
+    garbage: AtomicU64,
 }
 
 impl Faulty {
@@ -43,7 +49,16 @@ impl Faulty {
             left: AtomicI64::new(-1),
             panics,
             are_blobs_failing: Arc::default(),
+            is_cleanup_failing: AtomicBool::default(),
+            garbage: AtomicU64::default(),
         })
+    }
+
+    fn clean_up(&self) -> Result<(), EngineError> {
+        if self.is_cleanup_failing.load(Ordering::SeqCst) {
+            return Err(EngineError::Io("simulated, during a cleanup".to_owned()));
+        }
+        Ok(())
     }
 
     fn read(&self) -> Result<(), EngineError> {
@@ -95,6 +110,8 @@ impl Engine for Faulty {
     }
 
     fn reclaim(&self, family: Family, to: Option<&[u8]>) -> Result<(), EngineError> {
+        self.clean_up()?;
+        self.garbage.store(0, Ordering::SeqCst);
         self.engine.reclaim(family, to)
     }
 
@@ -115,6 +132,7 @@ impl Engine for Faulty {
     }
 
     fn remove_blob(&self, name: &str) -> Result<(), EngineError> {
+        self.clean_up()?;
         self.engine.remove_blob(name)
     }
 
@@ -124,6 +142,10 @@ impl Engine for Faulty {
 
     fn sizes(&self) -> Result<Sizes, EngineError> {
         self.engine.sizes()
+    }
+
+    fn uncompressed_history_bytes(&self) -> Result<u64, EngineError> {
+        Ok(self.sizes()?.total + self.garbage.load(Ordering::SeqCst))
     }
 }
 
@@ -571,4 +593,94 @@ fn a_replica_knows_that_it_lacks_the_tombstones_that_could_not_be_sent() {
         let missed = replica.view().survey(&mut gap, usize::MAX).unwrap();
         assert_eq!(missed, Some(expected));
     }
+}
+
+#[test]
+fn a_failed_rewrite_of_the_files_is_repeated_by_the_next_call() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    engine.garbage.store(1 << 30, Ordering::SeqCst);
+
+    engine.is_cleanup_failing.store(true, Ordering::SeqCst);
+    let failed = store.shrink_files();
+    assert!(
+        matches!(failed, Err(Error::Engine(EngineError::Io(_)))),
+        "{failed:?}"
+    );
+
+    engine.is_cleanup_failing.store(false, Ordering::SeqCst);
+    store.shrink_files().unwrap();
+    assert_eq!(engine.garbage.load(Ordering::SeqCst), 0);
+}
+
+#[test]
+fn a_file_of_tombstones_that_cannot_be_removed_is_left_to_the_next_compaction() {
+    const UNUSED: &str = "tombstones-unused";
+
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    engine.save_blob(UNUSED, &mut |_| Ok(())).unwrap();
+
+    for (key, is_failing) in [("c", true), ("d", false)] {
+        engine
+            .is_cleanup_failing
+            .store(is_failing, Ordering::SeqCst);
+        execute(&store, Op::DeleteRange(delete_with_prev_kv(key))).unwrap();
+        execute(&store, Op::Put(put("e", "2"))).unwrap();
+        let compacted = store.view().revision();
+        execute(&store, Op::Compact(compacted.get())).unwrap();
+        store.finish_compactions().unwrap();
+
+        assert_eq!(store.compaction_finished(), compacted);
+        assert_eq!(engine.load_blob(UNUSED).unwrap().is_some(), is_failing);
+    }
+}
+
+#[test]
+fn usage_fails_if_any_of_its_reads_fails() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    let view = store.view();
+
+    for read in 0.. {
+        engine.left.store(read, Ordering::SeqCst);
+        let result = history::usage(&view, b"", Precision::Exact, 0, &[], &[]);
+        if engine.left.load(Ordering::SeqCst) >= 0 {
+            assert!(read > 0 && result.is_ok(), "read {read}: {result:?}");
+            break;
+        }
+
+        assert!(
+            matches!(
+                result,
+                Err(history::Error::Store(Error::Engine(EngineError::Io(_))))
+            ),
+            "read {read}: {result:?}"
+        );
+    }
+}
+
+#[test]
+fn the_cost_of_a_write_assumes_that_unread_values_are_large() {
+    let engine = Faulty::new(false);
+    let store = filled(&engine);
+    let view = store.view();
+    let compare = Compare {
+        key: "a".into(),
+        range_end: "z".into(),
+        target: CompareTarget::Value as i32,
+        ..Default::default()
+    };
+    let txn = TxnRequest {
+        compare: vec![compare],
+        ..Default::default()
+    };
+    let known = cost::of_txn(&view, &txn);
+
+    let beyond_limit = work::within(0, || cost::of_txn(&view, &txn));
+    assert!(beyond_limit > 10 * known, "{beyond_limit}, {known}");
+
+    engine.left.store(0, Ordering::SeqCst);
+    let unreadable = cost::of_txn(&view, &txn);
+    assert!(unreadable > 10 * known, "{unreadable}, {known}");
 }

@@ -37,6 +37,31 @@ fn salvaged(path: &Path) -> (Vec<Bytes>, Losses) {
     (pairs.into_iter().map(|pair| pair.key).collect(), losses)
 }
 
+/// Returns puts of random values, which aren't compressed. Each is large enough for a block of its own.
+fn large_puts<const N: usize>(keys: [&'static str; N]) -> [PutRequest; N] {
+    let mut random = StdRng::seed_from_u64(1);
+    keys.map(|key| {
+        let mut value = vec![0; 10_000];
+        random.fill(&mut value[..]);
+        PutRequest {
+            value: value.into(),
+            ..put(key, "")
+        }
+    })
+}
+
+/// Flips a bit of `marker` in each file that has it.
+fn damage(directory: &Path, marker: &[u8]) {
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(marker.len()).position(|part| part == marker) {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
+}
+
 #[test]
 fn a_salvage_keeps_only_the_keys_that_exist_at_the_recorded_revision() {
     let directory = tempfile::tempdir().unwrap();
@@ -83,16 +108,7 @@ fn a_salvage_keeps_only_the_keys_that_exist_at_the_recorded_revision() {
 
 #[test]
 fn a_salvage_names_the_revision_that_has_lost_a_part_of_its_changes() {
-    // Random values aren't compressed, and each is large enough for a block of its own.
-    let mut random = StdRng::seed_from_u64(1);
-    let [before, lost, kept] = ["before", "lost", "kept"].map(|key| {
-        let mut value = vec![0; 10_000];
-        random.fill(&mut value[..]);
-        PutRequest {
-            value: value.into(),
-            ..put(key, "")
-        }
-    });
+    let [before, lost, kept] = large_puts(["before", "lost", "kept"]);
     let marker = lost.value.slice(5_000..5_016);
 
     let directory = tempfile::tempdir().unwrap();
@@ -109,17 +125,34 @@ fn a_salvage_names_the_revision_that_has_lost_a_part_of_its_changes() {
     store.flush().unwrap();
     drop(store);
 
-    for entry in fs::read_dir(directory.path()).unwrap() {
-        let path = entry.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(marker.len()).position(|part| part == marker) {
-            bytes[at] ^= 1;
-            fs::write(path, bytes).unwrap();
-        }
-    }
-
+    damage(directory.path(), &marker);
     let (keys, losses) = salvaged(directory.path());
     assert_eq!(keys, ["before", "kept"]);
     assert_eq!(losses.revisions, [revision(3)..=revision(3)]);
     assert_eq!(losses.unknown_until, Some(revision(3)));
+}
+
+#[test]
+fn a_salvage_keeps_the_newer_version_of_the_entry_before_the_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    let [old, new, lost] = large_puts(["old", "new", "lost"]);
+    let marker = lost.value.slice(5_000..5_016);
+    store.put(old).unwrap();
+    store.flush().unwrap();
+
+    // The second table replaces the entry of the first one, which stays intact.
+    let other = Store::open(MemoryEngine::default(), options()).unwrap();
+    other.put(new).unwrap();
+    let record = other.view().record(revision(2).into()).unwrap();
+    let mut batch = Batch::default();
+    batch.put(Family::History, record.id.to_bytes(), record.encode());
+    store.engine().write(batch, Durability::Buffered).unwrap();
+    store.put(lost).unwrap();
+    store.flush().unwrap();
+    drop(store);
+
+    damage(directory.path(), &marker);
+    let (keys, _) = salvaged(directory.path());
+    assert_eq!(keys, ["new"]);
 }
