@@ -608,11 +608,12 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
+    use stentor_mvcc::engine::EngineError;
     use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::DeleteRangeRequest;
 
     use super::*;
-    use crate::tests::{delete_key, empty_store, put_key};
+    use crate::tests::{at, delete_key, empty_store, put_key};
 
     #[test]
     fn a_large_revision_is_not_skipped_after_the_store_was_replaced_by_an_older_one() {
@@ -686,6 +687,45 @@ mod tests {
                 "from {from}"
             );
         }
+    }
+
+    /// History that is compacted at revision 9, on a disk that fails.
+    struct FailingDisk;
+
+    impl HistoryView for FailingDisk {
+        fn revision(&self) -> Revision {
+            at(9)
+        }
+
+        fn compacted(&self) -> Option<Revision> {
+            Some(at(9))
+        }
+
+        fn changes(
+            &self,
+            _: ChangeId,
+            _: Revision,
+            _: &mut dyn FnMut(Record) -> ControlFlow<()>,
+        ) -> Result<(), Error> {
+            Err(EngineError::Io(String::new()).into())
+        }
+
+        fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
+            Err(EngineError::Io(String::new()).into())
+        }
+    }
+
+    /// The pair may still exist, so the watcher must be able to resume.
+    #[test]
+    fn a_failure_of_the_disk_below_the_compacted_revision_is_not_taken_for_a_compaction() {
+        let store = empty_store();
+        for _ in 2..=3 {
+            put_key(&store, "k", 0);
+        }
+        let records = store.view().records(&[at(3).into()], usize::MAX).unwrap();
+
+        let pair = read_previous_pair(&FailingDisk, &records[0]);
+        assert!(matches!(pair, Err(ReadFailure::Unavailable)), "{pair:?}");
     }
 
     /// Quick reads run on threads that must not block.

@@ -93,3 +93,32 @@ impl Excerpt {
         false
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use stentor_proto::KeyInterval;
+
+    use super::*;
+    use crate::tests::{at, empty_store, put_key};
+
+    #[test]
+    fn an_excerpt_serves_only_events_that_begin_within_it() {
+        let store = empty_store();
+        for _ in 2..=5 {
+            put_key(&store, "k", 0);
+        }
+        let events = |from, last| RemainingEvents {
+            span: Span::of(&KeyInterval::key("k")),
+            options: WatcherOptions::default(),
+            from: at(from).into(),
+            last: at(last).into(),
+            byte_budget: 1_000,
+        };
+        let excerpt = events(3, 4).read(&store.view()).unwrap();
+
+        for (from, last, is_served) in [(3, 4, true), (4, 4, true), (2, 4, false), (5, 5, false)] {
+            let remaining = events(from, last);
+            assert_eq!(excerpt.serves(&remaining), is_served, "{from} to {last}");
+        }
+    }
+}

@@ -187,3 +187,39 @@ fn unreadable_as_compacted(error: Error) -> Error {
     tracing::warn!(%error, "can't read the archive for a watcher: treating its events as compacted");
     EtcdError::Compacted.into()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use stentor_mvcc::history::{Archive, ArchiveStep, MemoryDisk, Retention};
+
+    use super::*;
+    use crate::tests::{at, empty_store, put_key};
+
+    /// The archive may have been set aside and begun again since the watcher was sent there.
+    #[test]
+    fn an_archive_that_ends_too_early_is_not_read() {
+        let store = empty_store();
+        let retention = Retention {
+            age: Duration::from_secs(3_600),
+            quota_bytes: u64::MAX,
+        };
+        let disk = Arc::new(MemoryDisk::default());
+        let archive = Arc::new(Archive::new(&store, disk, retention).unwrap());
+        let hub = Hub::with_archive(&store, Some(archive.clone()), Default::default());
+
+        for _ in 2..=5 {
+            put_key(&store, "k", 0);
+        }
+        store.compact(at(4)).unwrap();
+        let step = || archive.step(&store, 1, Duration::ZERO).unwrap();
+        step();
+        while !matches!(step(), ArchiveStep::Idle { .. }) {}
+
+        let last_before = |end| EventOrigin::Archive { end }.read(&hub, |view| Ok(view.revision()));
+        assert_eq!(last_before(at(4)).unwrap(), at(3));
+        assert!(matches!(last_before(at(5)), Err(ReadFailure::Compacted)));
+    }
+}

@@ -86,3 +86,21 @@ fn upkeep_step(store: &Store) -> Result<Duration, stentor_mvcc::Error> {
     }
     Ok(IDLE_PAUSE)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{empty_store, put_key};
+
+    #[test]
+    fn the_index_is_saved_once_history_would_take_long_to_replay() {
+        let store = empty_store();
+        put_key(&store, "small", 0);
+        assert_eq!(upkeep_step(&store).unwrap(), IDLE_PAUSE);
+        assert_eq!(store.index_checkpoint(), None);
+
+        put_key(&store, "huge", 100 << 20);
+        assert_eq!(upkeep_step(&store).unwrap(), IDLE_PAUSE);
+        assert_eq!(store.index_checkpoint(), Some(store.view().revision()));
+    }
+}

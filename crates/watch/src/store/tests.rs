@@ -1,6 +1,6 @@
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Barrier};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -368,6 +368,42 @@ fn closing_wakes_a_waiting_task() {
     assert!(wakes.try_recv().is_ok());
     assert!(matches!(next(&mut watch), Err(Error::Closed)));
     assert!(watch.is_terminated());
+}
+
+/// Holds up the thread that wakes it, until the test arrives at the barrier too.
+struct BlockingWake(Barrier);
+
+impl Wake for BlockingWake {
+    fn wake(self: Arc<Self>) {
+        self.0.wait();
+    }
+}
+
+#[test]
+fn the_reads_of_other_watches_go_on_after_one_is_dropped_with_its_read_in_the_queue() {
+    let disk = Disk::new();
+    let store = open(&disk);
+    let revisions = ["a", "b", "c"].map(|key| store.put(key, "").unwrap());
+    drop(store);
+
+    let store = open(&disk);
+    let [mut first, mut dropped, mut last] =
+        revisions.map(|revision| store.watch(KeyRange::all()).from(revision));
+
+    // The thread that reads stays in the waker of this watch, so the next read waits in the queue.
+    let blocking = Arc::new(BlockingWake(Barrier::new(2)));
+    let waker = Waker::from(blocking.clone());
+    let polled = Pin::new(&mut last).poll_next(&mut Context::from_waker(&waker));
+    assert!(polled.is_pending());
+
+    let (polled, wakes) = poll(&mut dropped);
+    drop(dropped);
+    blocking.0.wait();
+    assert!(polled.is_pending());
+
+    assert_eq!(next(&mut first).unwrap().revision(), revisions[0]);
+    assert_eq!(next(&mut last).unwrap().revision(), revisions[2]);
+    assert!(wakes.try_recv().is_err());
 }
 
 #[test]

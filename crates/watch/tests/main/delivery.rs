@@ -668,6 +668,32 @@ fn an_older_store_repeats_no_revision_to_a_synced_watcher() {
 }
 
 #[test]
+fn a_synced_watcher_passes_revisions_without_changes_after_an_older_store() {
+    let mut run = Run::plain();
+    let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
+    stream.create(key("a"));
+    run.put("a", "");
+    run.put("a", "");
+    assert_eq!(event_revisions(&mut stream), [2, 3]);
+
+    // The put notifies the stream, but only the empty revisions are new to it.
+    replace(&run.store, 0);
+    put_a(&run.store);
+    run.hub.committed(&Commit {
+        records: Arc::new([]),
+        revision: Revision::new(5).unwrap(),
+        compacted: None,
+        oldest_known_revision: Revision::ZERO,
+        is_replacement: false,
+        large_deletes: Vec::new(),
+    });
+    assert!(event_revisions(&mut stream).is_empty());
+
+    stream.request_progress();
+    assert_eq!(header_of(&stream.next_response().unwrap()), 5);
+}
+
+#[test]
 fn an_unsynced_watcher_waits_until_an_older_store_reaches_its_cursor() {
     let mut run = Run::forgetful();
     run.put("a", "");
@@ -733,6 +759,50 @@ fn an_awaited_response_needs_its_read_of_history_to_run() {
         let events = polled.map(|response| response.map(|response| response.events.len()));
         assert_eq!(events, Poll::Ready(expected));
     }
+}
+
+#[test]
+fn an_awaited_response_may_take_several_turns() {
+    const BYTES: usize = 42 << 20;
+    let run = Run::plain();
+    let mut stream = WatchStream::open(&run.hub, StreamOptions::default());
+    stream.create(key("a"));
+    assert!(stream.next_response().unwrap().created);
+
+    let put = Write::Put("a".into(), "v".repeat(BYTES));
+    run.store.txn(txn_of(&[put])).unwrap();
+
+    let response = stream.response(|read| ready(Ok::<_, ()>(read.run())));
+    let polled = pin!(response).poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(Some(response)) = polled else {
+        panic!("the response is not complete");
+    };
+    assert_eq!(response.events[0].kv.as_ref().unwrap().value.len(), BYTES);
+}
+
+#[test]
+fn a_victim_that_is_overtaken_by_a_compaction_still_needs_its_revision() {
+    let store = open(&Disk::new());
+    put_a(&store);
+    let hub = Hub::new(&store, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..key("a")
+    });
+    assert!(stream.next_response().unwrap().created);
+
+    put_a(&store);
+    let FillOutcome::Read(read) = stream.fill(Connection::default().open()) else {
+        panic!("the previous pair is in memory");
+    };
+    put_a(&store);
+    store.compact(store.view().revision()).unwrap();
+    store.finish_compactions().unwrap();
+    stream.read_done(read.run());
+
+    assert!(stream.has_unsynced());
+    assert_eq!(stream.live_cursor(), Revision::new(3));
 }
 
 #[test]
