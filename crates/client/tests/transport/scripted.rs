@@ -83,6 +83,22 @@ pub(crate) fn busy_client(
     connected(move |pipe| drop(tokio::spawn(serve(pipe, turn.clone(), script.clone()))))
 }
 
+/// Like [`client`], but it takes this time to open a connection.
+pub(crate) fn distant_client(
+    time: Duration,
+    script: impl Fn(Asked) -> Response + Send + Sync + 'static,
+) -> ClientBuilder {
+    let script = Arc::new(script);
+    Client::builder(["a:1"]).seed(1).connector(move |_| {
+        let (client, server) = tokio::io::duplex(64 << 10);
+        tokio::spawn(serve(server, Arc::default(), script.clone()));
+        async move {
+            tokio::time::sleep(time).await;
+            Ok::<_, io::Error>(client)
+        }
+    })
+}
+
 /// Creates a client that passes the server side of each connection to `accept`.
 pub(crate) fn connected(accept: impl Fn(DuplexStream) + Send + Sync + 'static) -> ClientBuilder {
     Client::builder(["a:1"]).seed(1).connector(move |_| {

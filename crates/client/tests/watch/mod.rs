@@ -821,6 +821,126 @@ async fn a_check_of_the_member_interrupts_a_watch_only_if_its_stream_is_being_re
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_watch_without_a_stream_has_no_member_to_check() {
+    let has_failed = Arc::new(AtomicBool::new(false));
+    let fails = has_failed.clone();
+    let is_compacted = Arc::new(AtomicBool::new(false));
+    let cancels = is_compacted.clone();
+    let client = scripted::client(move |asked| match asked.path.rsplit('/').next().unwrap() {
+        "Watch" => match asked.message::<WatchRequest>().request_union.unwrap() {
+            RequestUnion::CreateRequest(create) if create.key == "ended" => created_with_event(),
+            RequestUnion::CreateRequest(_) => created(),
+            _ if cancels.swap(false, Ordering::Relaxed) => compacted(),
+            _ => Ok(Vec::new()),
+        },
+        _ if fails.load(Ordering::Relaxed) => Err(EtcdError::NoLeader.into()),
+        _ => other(&asked),
+    });
+    let client = client.build().unwrap();
+
+    let mut bystander = client.watch(KeyRange::key("k")).notices().await.unwrap();
+    let cancelled = client.watch(KeyRange::key("k")).await.unwrap();
+    let ended = client.watch(KeyRange::key("ended")).own_stream();
+    let mut ended = ended.await.unwrap();
+    tokio::time::sleep(QUIET).await;
+
+    is_compacted.store(true, Ordering::Relaxed);
+    ended.control().request_progress();
+    let items = taken(&mut ended).await;
+    assert!(
+        matches!(items.last(), Some(Err(ErrorKind::Compacted))),
+        "{items:?}"
+    );
+
+    // A check would find that the member has failed, and interrupt the bystander.
+    has_failed.store(true, Ordering::Relaxed);
+    cancelled.control().cancel();
+    cancelled.control().check_member(Duration::from_secs(1));
+    ended.control().check_member(Duration::from_secs(1));
+
+    let items = taken(&mut bystander).await;
+    assert!(items.is_empty(), "{items:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_of_the_member_does_not_disturb_a_watch_that_is_resuming() {
+    let is_down = Arc::new(AtomicBool::new(false));
+    let refuses = is_down.clone();
+    let client = member(move |request, _| match request {
+        _ if refuses.load(Ordering::Relaxed) => Err(EtcdError::NoLeader.into()),
+        RequestUnion::CreateRequest(_) => created(),
+        _ => Ok(Vec::new()),
+    });
+    let client = client.build().unwrap();
+    let mut watch = client.watch(KeyRange::key("k")).notices().await.unwrap();
+
+    // The next request breaks the stream.
+    is_down.store(true, Ordering::Relaxed);
+    watch.control().request_progress();
+    let item = soon(watch.next()).await;
+    assert!(matches!(item, Some(Ok(WatchItem::Interrupted(_)))));
+    tokio::time::sleep(QUIET).await;
+
+    watch.control().check_member(Duration::from_secs(1));
+    is_down.store(false, Ordering::Relaxed);
+    let item = soon(watch.next()).await;
+    assert!(
+        matches!(item, Some(Ok(WatchItem::Resumed { .. }))),
+        "{item:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_does_not_use_a_token_that_was_replaced_while_it_connected() {
+    let logins = AtomicU64::new(0);
+    let creations = Arc::new(Mutex::new(Vec::new()));
+    let seen = creations.clone();
+    let script = move |asked: Asked| match asked.path.rsplit('/').next().unwrap() {
+        "Authenticate" => Ok(AuthenticateResponse {
+            header: header(),
+            token: (logins.fetch_add(1, Ordering::Relaxed) + 1).to_string(),
+        }
+        .encode_to_vec()),
+        "Watch" => match asked.message::<WatchRequest>().request_union.unwrap() {
+            RequestUnion::CreateRequest(create) if create.key == "late" => {
+                seen.lock().unwrap().extend(asked.token.clone());
+                created()
+            }
+            RequestUnion::CreateRequest(create)
+                if create.key == "refused" && asked.token.as_deref() == Some("1") =>
+            {
+                Ok(refused(EtcdError::InvalidAuthToken, -1))
+            }
+            RequestUnion::CreateRequest(_) => created(),
+            _ => Ok(Vec::new()),
+        },
+        _ => other(&asked),
+    };
+    let client = scripted::distant_client(Duration::from_millis(500), script);
+    let client = client.credentials("me", "secret").build().unwrap();
+    let _first = client.watch(KeyRange::key("first")).await.unwrap();
+
+    // Backpressure needs another connection. Meanwhile, the refusal on the open stream leads to a new token.
+    let (late, renewing) = tokio::join!(
+        client.watch(KeyRange::key("late")).backpressure(),
+        client.watch(KeyRange::key("refused")),
+    );
+    assert!(late.is_ok() && renewing.is_ok());
+    assert_eq!(*creations.lock().unwrap(), ["2"]);
+}
+
+/// Cancels the watcher of [`created_with_event`] because of a compaction.
+fn compacted() -> Response {
+    Ok(scripted::frames([WatchResponse {
+        header: header(),
+        watch_id: i64::MAX,
+        canceled: true,
+        compact_revision: 9,
+        ..WatchResponse::default()
+    }]))
+}
+
 /// Confirms the creation of a watcher, and sends it a put of `k`.
 fn created_with_event() -> Response {
     let response = WatchResponse {
