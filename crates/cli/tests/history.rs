@@ -742,7 +742,10 @@ fn history_is_read_from_the_members_that_have_kept_their_disks() {
     until_done(&all, &["endpoint", "health"]);
 
     let alone = ctl.run(&three[0].address(), &words("get k --at 2"), "");
-    assert!(alone.err.contains("others may have more"), "{alone:?}");
+    assert!(
+        alone.err.contains("less of it than the others"),
+        "{alone:?}"
+    );
     let report = ctl.run(&all, &["doctor"], "").out;
     assert!(
         report.contains("its history starts at revision 4, but"),
