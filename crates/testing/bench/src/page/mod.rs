@@ -607,6 +607,7 @@ mod tests {
             ("put p50", Unit::Micros, 2.0),
             ("put p90", Unit::Micros, 3.0),
             ("put p99, at full load", Unit::Micros, 7.0),
+            ("puts per second", Unit::PerSecond, 0.2),
             // These are higher still, but none is a loss.
             ("gets per second", Unit::PerSecond, 9.0),
             ("responses", Unit::Count, 9.0),

@@ -78,8 +78,14 @@ fn greatest_loss(runs: &Runs) -> Option<Line<'_>> {
     lines
         .into_iter()
         .filter(|line| line.is_stentor_worse() && line.kind != FigureKind::Failures)
-        .filter(|line| line.figures[0].is_some_and(|ours| !ours.name.ends_with(UNEQUAL_LOAD)))
+        .filter(had_equal_loads)
         .max_by(Line::compare_ratios)
+}
+
+/// Returns whether both servers got the same work. If their rates differ, they did not.
+fn had_equal_loads(line: &Line<'_>) -> bool {
+    line.kind != FigureKind::Rate
+        && line.figures[0].is_some_and(|ours| !ours.name.ends_with(UNEQUAL_LOAD))
 }
 
 /// Replaces the name of the row by its description, since the README doesn't list the rows.
