@@ -44,7 +44,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """A put for each current key comes next. At the next `Synced`, remove your keys that weren't put since."""
+    """A list of all keys comes next. At the next `Synced`, remove your keys that it lacked."""
 
     position: str = field(default="", repr=False)
     """Save it before you apply the keys, so that a crash repeats the reset."""
