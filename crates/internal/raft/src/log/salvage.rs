@@ -142,8 +142,8 @@ impl SalvagedLog {
         self.end = previous_index.saturating_add(entries.len() as u64);
 
         if previous_index <= self.after.index {
-            // Nothing that was found so far is needed any more, except for the term of the entry before these. After
-            // a gap, that entry may have been overwritten.
+            // These entries replace all that were found so far. Keep the term of their predecessor, since it shows whether
+            // they continue `after`. If frames were unreadable, the predecessor may have been overwritten in one of them.
             let term = match self.index.term(previous_index) {
                 Ok(term) if !self.has_gap => term,
                 _ => UNKNOWN_TERM,
