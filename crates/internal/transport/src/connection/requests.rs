@@ -2,6 +2,9 @@
 //!
 //! A *pass* polls some requests that are ready, and then the connection, so that their output leaves in one write. A
 //! *round* has as many passes as it takes to poll all ready requests once.
+//!
+//! A connection is *busy* if its last poll left work undone, or polled enough requests to fill a pass. A busy
+//! connection waits in the [queue of busy connections](super::busy) before its next poll.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -72,8 +75,10 @@ impl RunningRequests {
         let permit = ready!(self.busy.poll_ready(cx));
         self.wakes.begin(cx);
 
+        let mut request_polls = 0;
         for _ in 0..MAX_PASSES {
             let completed_rounds = self.poll_requests();
+            request_polls += self.round.polls_in_pass.load(Ordering::Relaxed);
             if self.wakes.take(CONNECTION) {
                 let mut cx = Context::from_waker(&self.connection_waker);
                 if let Poll::Ready(output) = connection.as_mut().poll(&mut cx) {
@@ -87,6 +92,12 @@ impl RunningRequests {
                 // Nothing is left to do, so any unfinished response isn't waiting for the CPU. Advance the round far
                 // enough for `was_blocked_since` to show that.
                 CurrentConnection::count_rounds(BLOCKED_ROUNDS);
+
+                // Calls come in batches, since one commit completes the writes of all connections at once. A connection
+                // that finishes each batch in one poll would otherwise never queue.
+                if request_polls >= POLLS_PER_PASS {
+                    self.busy.enqueue_when_polled();
+                }
                 return Poll::Pending;
             }
 
@@ -265,7 +276,8 @@ impl Wake for FlagWaker {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
+    use std::future::{pending, poll_fn};
+    use std::pin::pin;
     use std::sync::atomic::AtomicUsize;
 
     use parking_lot::Mutex;
@@ -340,6 +352,86 @@ mod tests {
         tasks.join_all().await;
     }
 
+    /// A connection with as many streams as fill a pass. Each stream sends one event whenever it is notified.
+    struct Streams {
+        requests: RunningRequests,
+        notify: Arc<Notify>,
+        sent: Arc<AtomicUsize>,
+    }
+
+    impl Streams {
+        const COUNT: usize = POLLS_PER_PASS as usize;
+
+        /// Starts the streams, which makes the connection busy.
+        fn start(queue: &BusyQueue) -> Streams {
+            let executor = RequestExecutor::default();
+            let notify = Arc::new(Notify::new());
+            let sent = Arc::new(AtomicUsize::new(0));
+            for _ in 0..Streams::COUNT {
+                let notify = notify.clone();
+                let sent = sent.clone();
+                executor.execute(async move {
+                    loop {
+                        notify.notified().await;
+                        sent.fetch_add(1, Ordering::SeqCst);
+                    }
+                });
+            }
+
+            let mut streams = Streams {
+                requests: RunningRequests::new(executor, queue.handle()),
+                notify,
+                sent,
+            };
+            assert_eq!(streams.poll(), 0);
+            streams
+        }
+
+        /// Polls the connection once. Returns the number of events that were sent.
+        fn poll(&mut self) -> usize {
+            let mut cx = Context::from_waker(Waker::noop());
+            let polled = self.requests.poll_with(pin!(pending::<()>()), &mut cx);
+            assert!(polled.is_pending());
+            self.sent.swap(0, Ordering::SeqCst)
+        }
+    }
+
+    /// Returns another connection that holds the queue's only permit.
+    fn occupy(queue: &BusyQueue) -> BusyHandle {
+        let mut other = queue.handle();
+        other.enqueue(&mut Context::from_waker(Waker::noop()));
+        other
+    }
+
+    #[tokio::test]
+    async fn a_connection_with_large_batches_waits_only_for_other_busy_connections() {
+        let queue = BusyQueue::new(None);
+        let mut streams = Streams::start(&queue);
+
+        streams.notify.notify_waiters();
+        assert_eq!(streams.poll(), Streams::COUNT);
+
+        let other = occupy(&queue);
+        streams.notify.notify_waiters();
+        assert_eq!(streams.poll(), 0);
+
+        drop(other);
+        assert_eq!(streams.poll(), Streams::COUNT);
+    }
+
+    #[tokio::test]
+    async fn idle_streams_do_not_keep_a_connection_busy() {
+        let queue = BusyQueue::new(None);
+        let mut streams = Streams::start(&queue);
+
+        streams.notify.notify_one();
+        assert_eq!(streams.poll(), 1);
+
+        let _other = occupy(&queue);
+        streams.notify.notify_one();
+        assert_eq!(streams.poll(), 1);
+    }
+
     #[tokio::test]
     async fn requests_that_are_always_ready_do_not_starve_the_connection() {
         const STREAMS: usize = 100;
@@ -392,7 +484,7 @@ mod tests {
             let (queue, requests) = mpsc::unbounded_channel();
             let executor = RequestExecutor::default();
             let serving = runtime.spawn(async move {
-                let mut connection = std::pin::pin!(connection(executor.clone(), requests));
+                let mut connection = pin!(connection(executor.clone(), requests));
                 let mut requests = RunningRequests::new(executor, BusyQueue::new(None).handle());
                 poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)).await;
             });
@@ -426,10 +518,7 @@ mod tests {
 
         assert!(
             requests
-                .poll_with(
-                    std::pin::pin!(connection),
-                    &mut Context::from_waker(Waker::noop())
-                )
+                .poll_with(pin!(connection), &mut Context::from_waker(Waker::noop()))
                 .is_ready()
         );
 
