@@ -193,7 +193,8 @@ impl ServerSubcommand {
 
     fn help(&self) -> String {
         match self {
-            ServerSubcommand::Member | ServerSubcommand::Relay => help::text(),
+            ServerSubcommand::Member => help::text(),
+            ServerSubcommand::Relay => help::relay(),
             ServerSubcommand::Salvage { .. } => help::SALVAGE.to_owned(),
             ServerSubcommand::Journal(_) => help::JOURNAL.to_owned(),
             ServerSubcommand::Migrate(_) => help::MIGRATE.to_owned(),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::flags::{Effect, sections};
+use super::flags::{Effect, FlagSection, RELAY_SECTION, sections};
 
 /// Maximum length of a line.
 const WIDTH: usize = 100;
@@ -87,6 +87,19 @@ accepted too, and flags take precedence over them.
       only print what would be deleted
 ";
 
+/// The help text of `stentor relay`, without its flags.
+const RELAY_INTRODUCTION: &str = "\
+Usage: stentor relay --source=URL [FLAGS]
+
+Runs a server in front of a cluster of Stentor or etcd, for more watchers or readers than that cluster
+should serve itself. The relay serves reads and watches from a copy of the keys, and forwards writes.
+docs/guides/relays.md shows how to run one.
+
+Besides the flags below, a relay accepts the server's flags for listening, TLS, limits and logs, such
+as --listen-client-urls. `stentor --help` lists them.
+
+";
+
 /// Returns the whole help text.
 pub(crate) fn text() -> String {
     let mut out = String::from(
@@ -108,21 +121,32 @@ pub(crate) fn text() -> String {
 
     for section in sections() {
         let _ = write!(out, "\n{}:\n", section.title);
-
-        let effective = section
-            .flags
-            .iter()
-            .filter(|flag| flag.effect == Effect::Acts);
-        for flag in effective {
-            let default = if flag.default.is_empty() {
-                String::new()
-            } else {
-                format!(" '{}'", flag.default)
-            };
-            let _ = writeln!(out, "  --{}{default}{}", flag.name, indented(flag.help));
-        }
+        write_flags(&mut out, section);
     }
     out
+}
+
+/// Returns the help text of `stentor relay`.
+pub(crate) fn relay() -> String {
+    let mut out = String::from(RELAY_INTRODUCTION);
+    write_flags(&mut out, &RELAY_SECTION);
+    out
+}
+
+/// Describes the flags of a section that have an effect.
+fn write_flags(out: &mut String, section: &FlagSection) {
+    let effective = section
+        .flags
+        .iter()
+        .filter(|flag| flag.effect == Effect::Acts);
+    for flag in effective {
+        let default = if flag.default.is_empty() {
+            String::new()
+        } else {
+            format!(" '{}'", flag.default)
+        };
+        let _ = writeln!(out, "  --{}{default}{}", flag.name, indented(flag.help));
+    }
 }
 
 /// Wraps a description into indented lines, each of which starts with a line break.

@@ -872,6 +872,16 @@ fn version_and_help_take_precedence() {
 }
 
 #[test]
+fn the_help_of_a_relay_describes_only_its_own_flags() {
+    let ServerCommand::Print(text) = load(["relay", "--help"].map(OsString::from), []).unwrap()
+    else {
+        panic!("no help")
+    };
+    assert!(text.contains("\n  --source-user\n"), "{text}");
+    assert!(!text.contains("--initial-cluster"), "{text}");
+}
+
+#[test]
 fn help_lists_only_the_flags_that_have_an_effect() {
     let text = help::text();
     let listed: Vec<_> = text
