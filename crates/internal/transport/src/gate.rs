@@ -15,7 +15,7 @@ use crate::usage::Meter;
 /// A place where a call can wait, in the order in which a call meets them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// A connection with much to send waits for the other busy connections.
+    /// A connection with much to send, or with a large batch of calls, waits for the other busy connections.
     BusyConnections,
     /// A large request waits for memory before it is read.
     Uploads,

@@ -414,7 +414,7 @@ section! {
 section! {
     JOURNAL_SECTION = "On PostgreSQL";
 
-    JOURNAL: Text = Acts("journal", "", "Connection string of a PostgreSQL database that keeps the data instead of Raft, in the format of libpq, such as postgres://USER@HOST/DATABASE. --data-dir then holds the local store, which is this member's copy of the data. This mode is younger than the rest of Stentor");
+    JOURNAL: Text = Acts("journal", "", "Keep the data in this PostgreSQL database, and don't use Raft. The value is a connection string of libpq, such as postgres://USER@HOST/DATABASE. --data-dir then holds the local store, which is this member's copy of the data. This mode is younger than the rest of Stentor");
     JOURNAL_CLUSTER: Text = Acts("journal-cluster", "default", "Name of the cluster in the database of --journal. Members that use the same name form one cluster. Create it first with `stentor journal create`");
 }
 
@@ -426,7 +426,7 @@ section! {
     SOURCE_TRUSTED_CA_FILE: Text = Acts("source-trusted-ca-file", "", "CA certificates for connections to --source; the system's by default");
     SOURCE_CERT_FILE: Text = Acts("source-cert-file", "", "Client certificate for connections to --source");
     SOURCE_KEY_FILE: Text = Acts("source-key-file", "", "Key of --source-cert-file");
-    LEND_SOURCE_CERT: Bool = Acts("lend-source-cert", "false", "Allow --source-cert-file although the relay doesn't require certificates from its own clients. Anyone who reaches the relay can then reach --source through it");
+    LEND_SOURCE_CERT: Bool = Acts("lend-source-cert", "false", "By default, a relay with --source-cert-file must require certificates from its own clients. This flag lifts that rule, so anyone who reaches the relay can then reach --source without a certificate");
     SOURCE_USER: Text = Acts("source-user", "", "User at --source, who needs read permission for the copied keys");
     SOURCE_PASSWORD_FILE: Text = Acts("source-password-file", "", "File with the password of --source-user");
 }
@@ -443,7 +443,7 @@ section! {
     HISTORY_QUOTA_BYTES: Size = Acts("history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first");
     PREFIX_METRICS: Text = Acts("prefix-metrics", "", "A key prefix, such as /registry/. The size, writes and watchers of the 20 largest prefixes below it are exported as metrics. Anyone who can read /metrics then sees the names of those prefixes");
     MAX_BACKPRESSURE_WAIT: Duration = Acts("max-backpressure-wait", "1s", "Longest time for which this member delays a write so that its watchers or its compaction can catch up. With 0, writes never wait for them, as in etcd");
-    WATCH_SURVIVES_COMPACTION: Bool = Acts("watch-survives-compaction", "true", "Accept a watch that starts at a compacted revision, if the server can still send every event that the watch has missed. Stentor's own clients can also ask for only the last change of each key, which the server accepts if it still knows all of those changes. With false, every watch from a compacted revision is cancelled, as in etcd");
+    WATCH_SURVIVES_COMPACTION: Bool = Acts("watch-survives-compaction", "true", "Accept a watch that starts at a compacted revision, if the server can still send every event that the watch has missed. If some events are gone, Stentor's own clients can ask for the last change of each key instead. That works as long as the server can tell which keys were deleted. With false, every watch from a compacted revision is cancelled, as in etcd");
     UI: Bool = Acts("ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway");
     UI_WRITE: Bool = Acts("ui-write", "false", "Let the web console change keys. Leaving this off only prevents accidents: use permissions to protect the data");
     AUTO_REPAIR: Bool = Acts("auto-repair", "true", "If this member's data is damaged, move it aside and copy the data from the other members if possible, instead of exiting with status 1");

@@ -24,10 +24,10 @@ and variables.
       Salvage a member although its cluster has other voters. Use this only if a majority of them is
       lost for good. Otherwise just start the member, and it repairs itself from the other voters
   --accept-auth-on, --accept-auth-off
-      Accept that authentication is on or off afterwards, and that users and permissions may be outdated.
-      Lost writes may have changed users, or turned authentication on or off. So first run the command
-      without these flags. If writes may have been lost, it then changes nothing, and prints what it
-      would save and which of the two flags to add
+      Confirm the state of authentication in the saved data. These flags don't change that state. Lost
+      writes may have turned authentication on or off, or changed users and permissions. So first run the
+      command without these flags. If writes may have been lost, it then changes nothing, and prints what
+      it would save and which of the two flags to add
 ";
 
 /// The help text of `stentor migrate`.
@@ -42,7 +42,7 @@ machines before you begin the next, since etcd and Stentor can't form a cluster 
 docs/guides/from-etcd.md has the whole procedure.
 
 Give both commands the flags, variables or --config-file with which the server will start: etcd's
-settings, and a new --data-dir.
+settings, and a new --data-dir. If etcd has a configuration file, copy it and change data-dir in the copy.
 
   prepare
       While etcd runs, report what would stop the move, import the data of this machine's member, and
@@ -79,9 +79,9 @@ accepted too, and flags take precedence over them.
       Create a cluster from a directory that `stentorctl snapshot restore` has prepared, or from the
       local store of a stopped member. The name must be free
   declare-foreign
-      A member that has run on a copy of the database has writes that the real database lacks, which
-      looks like a loss of data. This command declares that those writes may be discarded. `list` prints
-      the ID of the member's local store. The member discards that store at its next start
+      Let a member discard its local store at its next start. `list` prints the store's ID. Use this
+      only if the member has run against a clone of the database. The writes that it made there would
+      otherwise look like writes that the real database has lost
   delete
       Delete all data of a cluster whose members have stopped. This can't be undone. Without --force,
       only print what would be deleted

@@ -98,6 +98,9 @@ enum CertCommand {
         ca: bool,
     },
     /// Revoke all certificates that these members and users have received so far
+    #[command(after_help = "\
+This writes the file ca.crl. The revocation takes effect only once you have copied that file into the --cert-dir of \
+every member and relay, and have restarted them one at a time.")]
     Revoke {
         /// Members and users
         #[arg(value_name = "NAME", required = true)]

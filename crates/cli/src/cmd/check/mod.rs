@@ -23,7 +23,7 @@ use report::LoadReport;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CheckCommand {
     /// Write at a constant rate, and check throughput and latency
-    #[command(after_help = "Example:\n  stentorctl check perf --load=m --auto-compact")]
+    #[command(after_help = "Example:\n  stentorctl check perf --load=m")]
     Perf {
         #[command(flatten)]
         common: Common,
@@ -35,9 +35,7 @@ pub(crate) enum CheckCommand {
         duration: Duration,
     },
     /// Write a fixed number of keys, and show how much memory the server needs for them
-    #[command(
-        after_help = "Example:\n  stentorctl check datascale --load=s --auto-compact --auto-defrag"
-    )]
+    #[command(after_help = "Example:\n  stentorctl check datascale --load=s")]
     Datascale {
         #[command(flatten)]
         common: Common,
@@ -52,7 +50,7 @@ pub(crate) struct Common {
     /// Size of the load: s(mall), m(edium), l(arge) or xl(arge)
     #[arg(long, default_value = "s")]
     load: String,
-    /// Compact the history afterwards
+    /// Compact afterwards. That deletes the history of all keys, not only of those that the test has written
     #[arg(long)]
     auto_compact: bool,
     /// Defragment the server afterwards

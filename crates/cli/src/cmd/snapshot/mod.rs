@@ -30,8 +30,10 @@ Examples:
   (set -o pipefail -o noclobber; umask 077; stentorctl snapshot save - | gzip > backup.snap.gz)
   gunzip < backup.snap.gz | stentorctl snapshot restore - --data-dir new.etcd
   stentorctl snapshot restore from-etcd.db --data-dir new.stentor
-  stentorctl freeze && stentorctl snapshot export for-etcd.db
-  stentorctl snapshot export backup.snap for-etcd.db")]
+  stentorctl snapshot export backup.snap for-etcd.db
+
+To move back to etcd, first freeze the cluster, which then refuses all writes:
+  stentorctl freeze && stentorctl snapshot export for-etcd.db")]
 pub(crate) enum SnapshotCommand {
     /// Save a member's store to a file
     ///

@@ -35,12 +35,12 @@ resumes without missing an event.
 
 The command after -- runs for each event. If the command fails, the watch ends. The command gets these environment \
 variables:
-  STENTOR_WATCH_EVENT         put or delete
+  STENTOR_WATCH_EVENT         put or delete; with --follow also reset, gap or synced, which have no key
   STENTOR_WATCH_KEY           the key, unless it contains a NUL byte
   STENTOR_WATCH_MOD_REVISION  the revision of the change
-As with etcdctl, it also gets ETCD_WATCH_REVISION, and in quotes ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and \
-ETCD_WATCH_VALUE. ETCD_WATCH_REVISION may be later than the event, so resuming from it can skip events. To resume, \
-use --follow with --state.
+As with etcdctl, it also gets ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE. \
+The values of the last three are enclosed in quotes. ETCD_WATCH_REVISION may be later than the event, so resuming \
+from it can skip events. To resume, use --follow with --state.
 
 With --follow, the watch continues after compactions and restores. If it lacks a permission, it waits until the \
 permission is granted. The command gets the value on standard input. It also gets STENTOR_WATCH_FILE_NAME, which is \
@@ -52,8 +52,8 @@ With --follow, the command also runs for three marks, which -w json prints as \"
   gap     Changes were compacted. The last change of each key comes next, including deletes.
   synced  The watch has caught up with the store.
 With --follow, ETCD_WATCH_REVISION is the last revision that the command has handled completely, and --state resumes \
-there. With each `synced`, -w json prints the position of the watch. Keep a position as confidential as the keys and \
-values.
+there. With each `synced`, -w json prints the position of the watch. A position contains the key and a hash of the \
+last change, so protect it like the keys and values themselves.
 
 With --state, only the owner can read FILE and the files beside it: FILE.new, FILE.lock and FILE.input. FILE.input \
 holds the value while the command runs. Only one watch can use FILE at a time, so a second watch waits. If a watch \
@@ -93,8 +93,8 @@ pub(crate) struct WatchArgs {
     /// With --follow, save the position in FILE; if that exists, continue from there instead of --rev or --since
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
-    /// With --follow, start over with a `reset` if the endpoints now lead to an unrelated cluster. Without this flag, the
-    /// watch moves only to a cluster that was restored from a backup of the previous one
+    /// With --follow, list all keys again if the endpoints now lead to an unrelated cluster, instead of refusing that
+    /// cluster. A cluster that was restored from a backup of the previous one is accepted without this flag
     #[arg(long)]
     accept_replaced_cluster: bool,
     /// Print the previous pair of each event

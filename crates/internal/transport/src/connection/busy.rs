@@ -1,8 +1,8 @@
 //! Limits how many busy connections run at the same time; see docs/design/decisions/0011.
 //!
 //! A write passes through the runtime's queue several times. If all connections that send large responses or serve
-//! hundreds of calls were in that queue, the write would wait behind all of them each time. Such connections queue here
-//! instead.
+//! large batches of calls were in that queue, the write would wait behind all of them each time. Such connections queue
+//! here instead.
 
 use std::mem;
 use std::sync::Arc;
