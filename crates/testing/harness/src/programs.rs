@@ -15,22 +15,31 @@ use crate::skip;
 /// Returns the server: `STENTOR_TEST_SERVER`, which may also name an etcd to verify a test. Without it, builds the
 /// server, and panics if that fails.
 pub fn stentor() -> &'static Path {
+    // Select the whole workspace, as plain `cargo build` and `cargo test` do. With only the server's package, some build
+    // dependencies would get other features, and cargo would compile RocksDB a second time.
+    const SELECTION: &[&str] = &["--workspace", "--bin=stentor"];
     static PATH: LazyLock<PathBuf> =
-        LazyLock::new(|| own("STENTOR_TEST_SERVER", "stentor-server", "stentor"));
+        LazyLock::new(|| own("STENTOR_TEST_SERVER", SELECTION, "stentor"));
     &PATH
 }
 
 /// Returns the command-line tool: `STENTOR_TEST_CTL`. Without it, builds the tool, and panics if that fails.
 pub fn stentorctl() -> &'static Path {
+    const SELECTION: &[&str] = &["--package=stentor-cli", "--bin=stentorctl"];
     static PATH: LazyLock<PathBuf> =
-        LazyLock::new(|| own("STENTOR_TEST_CTL", "stentor-cli", "stentorctl"));
+        LazyLock::new(|| own("STENTOR_TEST_CTL", SELECTION, "stentorctl"));
     &PATH
 }
 
 /// Returns the client's example `agent`: `STENTOR_TEST_AGENT`. Without it, builds the example, and panics if that fails.
 pub fn agent() -> &'static Path {
+    const SELECTION: &[&str] = &[
+        "--package=stentor-client",
+        "--example=agent",
+        "--features=tls-aws-lc",
+    ];
     static PATH: LazyLock<PathBuf> =
-        LazyLock::new(|| own("STENTOR_TEST_AGENT", "stentor-client", "examples/agent"));
+        LazyLock::new(|| own("STENTOR_TEST_AGENT", SELECTION, "examples/agent"));
     &PATH
 }
 
@@ -43,16 +52,17 @@ pub fn search_paths() -> impl Iterator<Item = (&'static str, OsString)> {
         .filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
-fn own(variable: &str, package: &str, program: &str) -> PathBuf {
+fn own(variable: &str, selection: &[&str], program: &str) -> PathBuf {
     path_in(variable).unwrap_or_else(|| {
-        build(package, program).unwrap_or_else(|error| {
+        build(selection, program).unwrap_or_else(|error| {
             panic!("cannot build {program}: {error:#}; set {variable}, or use `cargo xtask test`")
         })
     })
 }
 
-/// Builds a program with the profile and the target directory of the running test.
-fn build(package: &str, program: &str) -> Result<PathBuf> {
+/// Builds a program with the profile and the target directory of the running test. `selection` has the arguments
+/// that make cargo build it, and `program` is its path in the profile's directory.
+fn build(selection: &[&str], program: &str) -> Result<PathBuf> {
     // Tests are in TARGET/PROFILE/deps.
     let test = std::env::current_exe()?;
     let directory = test
@@ -71,14 +81,8 @@ fn build(package: &str, program: &str) -> Result<PathBuf> {
 
     let mut cargo =
         Command::new(std::env::var_os("CARGO").context("the test was not started by cargo")?);
-    cargo
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .args(["build", "--package", package]);
-    match program.strip_prefix("examples/") {
-        // The only example that tests start is the client's agent, which requires TLS.
-        Some(example) => cargo.args(["--example", example, "--features=tls-aws-lc"]),
-        None => cargo.args(["--bin", program]),
-    };
+    cargo.current_dir(env!("CARGO_MANIFEST_DIR"));
+    cargo.arg("build").args(selection);
     cargo.arg("--target-dir").arg(target);
     cargo.arg("--profile").arg(profile);
 
