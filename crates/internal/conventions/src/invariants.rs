@@ -23,10 +23,22 @@
 //! }
 //! assert_eq!(last_revision(&[3, 4]), Ok(4));
 //! ```
+//!
+//! # Stating an invariant
+//!
+//! [`invariant!`](crate::invariant) states what must be true, next to the code that keeps it true, so that a fault is
+//! found at its cause. In a release it only logs and counts, and the code goes on. All members apply the same entries,
+//! so a check that was itself wrong would otherwise halt all of them at once.
+//!
+//! A check that walks a whole data structure is an *audit*. It is too costly for a release, and runs only if
+//! [`should_audit`] says so. A relation between constants is checked by the compiler, with `const _: () = assert!(…)`.
 
 use std::fmt;
 use std::panic::Location;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A guess: more items than the models and the simulation usually have, and few enough not to slow a debug server down.
+const MAX_AUDITED_ITEMS: usize = 256;
 
 static VIOLATIONS: AtomicU64 = AtomicU64::new(0);
 
@@ -39,6 +51,34 @@ macro_rules! bug {
     ($($message:tt)+) => {
         $crate::invariants::report(::core::format_args!($($message)+))
     };
+}
+
+/// Reports a violated invariant through [`bug!`](crate::bug) unless the condition holds.
+///
+/// The condition is evaluated in all builds, so it must be cheap. No input from a client, a peer or a disk may be able
+/// to make it false.
+///
+/// ```
+/// # let (applied, committed) = (3, 4);
+/// stentor_conventions::invariant!(applied <= committed, "applied {applied}, but committed only {committed}");
+/// ```
+#[macro_export]
+macro_rules! invariant {
+    ($condition:expr, $($message:tt)+) => {{
+        let holds: bool = $condition;
+        if !holds {
+            $crate::bug!($($message)+);
+        }
+    }};
+}
+
+/// Returns whether to audit a data structure with this many items.
+///
+/// Only debug builds audit, which includes all tests and the simulation. They skip large structures, since an audit
+/// after each change would take quadratic time.
+#[inline]
+pub const fn should_audit(items: usize) -> bool {
+    cfg!(debug_assertions) && items <= MAX_AUDITED_ITEMS
 }
 
 /// Returns the number of violated invariants that this process has reported.
@@ -66,7 +106,11 @@ mod tests {
     #[test]
     fn violations_are_counted_and_panic_in_debug_builds() {
         let before = violations();
-        let outcome = std::panic::catch_unwind(|| bug!("{} is odd", 2));
+        invariant!(2_u8.is_multiple_of(2), "{} is odd", 2);
+        assert_eq!(violations(), before);
+
+        let outcome =
+            std::panic::catch_unwind(|| invariant!(3_u8.is_multiple_of(2), "{} is odd", 3));
         assert_eq!(violations(), before + 1);
         assert_eq!(outcome.is_err(), cfg!(debug_assertions));
     }

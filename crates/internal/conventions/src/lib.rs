@@ -1,6 +1,7 @@
 //! Rules that all parts of Stentor must follow alike, each implemented once.
 //!
-//! - **Faults.** [`bug!`] reports a violated invariant, and [`failpoints!`] declares where tests may inject a crash.
+//! - **Faults.** [`invariant!`] states an invariant, and [`bug!`] reports a violated one. [`failpoints!`] declares where
+//!   tests may inject a crash.
 //! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
 //! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`] and [`placeholder`] describe
 //!   the data directory, which both the server and `stentorctl` write.
