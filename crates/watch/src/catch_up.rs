@@ -83,7 +83,7 @@ pub(crate) fn from_memory(
     phase: CatchUpPhase,
     strategy: &mut ReadStrategy,
 ) -> Result<Arc<HistoryChunk>, MissedRevisions> {
-    let from = watcher.from;
+    let from = watcher.from();
     if matches!(*strategy, ReadStrategy::ScanTo(scan_to) if scan_to < from) {
         *strategy = ReadStrategy::Undecided;
     }

@@ -1,3 +1,4 @@
+use stentor_conventions::invariant;
 use stentor_mvcc::Record;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
@@ -88,8 +89,8 @@ impl StartPosition {
 pub(crate) struct Watcher {
     pub(crate) id: i64,
     pub(crate) span: Span,
-    /// The cursor: the next revision it needs.
-    pub(crate) from: Revision,
+    /// The cursor: the next revision it needs. It never moves back.
+    from: Revision,
     /// Events and bytes sent. Allocated with the first event.
     sent: Option<Box<SentEvents>>,
     pub(crate) options: WatcherOptions,
@@ -115,6 +116,32 @@ impl Watcher {
             active: false,
             next: 0,
         }
+    }
+
+    /// Returns the cursor: the next revision it needs.
+    pub(crate) fn from(&self) -> Revision {
+        self.from
+    }
+
+    /// Moves the cursor to `next`. The watcher must have received all of its events below that revision.
+    pub(crate) fn advance_to(&mut self, next: Revision) {
+        invariant!(
+            next >= self.from,
+            "the cursor of watcher {} moves back from {} to {next}",
+            self.id,
+            self.from
+        );
+        self.from = next;
+    }
+
+    /// Moves the cursor past a revision that a relay's source has named, unless it is past that revision already.
+    pub(crate) fn advance_past(&mut self, revision: Revision) {
+        self.from = self.from.max(revision.next());
+    }
+
+    /// Returns whether a change is in its range and passes its filters.
+    pub(crate) fn wants(&self, record: &Record) -> bool {
+        self.span.contains(record.key()) && self.options.allows(record)
     }
 
     /// Returns the kinds of change it has to be matched against in its current state.

@@ -45,7 +45,7 @@ static VIOLATIONS: AtomicU64 = AtomicU64::new(0);
 /// Reports a violated invariant. Takes the same arguments as [`format!`].
 ///
 /// # Panics
-/// Always panics in debug builds.
+/// Panics in debug builds.
 #[macro_export]
 macro_rules! bug {
     ($($message:tt)+) => {
@@ -94,7 +94,8 @@ pub fn report(message: fmt::Arguments<'_>) {
     VIOLATIONS.fetch_add(1, Ordering::Relaxed);
     let location = Location::caller();
     tracing::error!(%location, "internal error, please report it: {message}");
-    if cfg!(debug_assertions) {
+    // A second panic, from a destructor, would abort the process and hide the first one.
+    if cfg!(debug_assertions) && !std::thread::panicking() {
         panic!("internal error at {location}: {message}");
     }
 }

@@ -4,6 +4,8 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use stentor_conventions::invariant;
+use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
@@ -19,6 +21,7 @@ const MAX_REVISIONS: usize = 4096;
 /// Number of non-matching records that are scanned before switching to the index by key. Lower once the index exists.
 const MAX_SCANNED: usize = 256;
 const MAX_SCANNED_IF_SORTED: usize = 16;
+const _: () = assert!(MAX_SCANNED_IF_SORTED <= MAX_SCANNED);
 
 /// Consecutive revisions: a single commit, or a piece read from history. A *complete* chunk has all their changes, and a
 /// *sparse* one has those of one range.
@@ -177,6 +180,14 @@ impl<'a> Events<'a> {
 impl HistoryChunk {
     /// Creates a chunk with all changes of revisions `from` to `to`.
     pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> HistoryChunk {
+        if should_audit(records.len()) {
+            let is_covered = |record: &Record| (from..=to).contains(&record.id.revision);
+            invariant!(
+                records.is_sorted_by(|a, b| a.id < b.id) && records.iter().all(is_covered),
+                "the changes of revisions {from} to {to} are out of order or out of place"
+            );
+        }
+
         let bytes = records.iter().map(record_bytes).sum::<usize>() + size_of::<HistoryChunk>();
         HistoryChunk {
             from,
@@ -233,6 +244,11 @@ impl HistoryChunk {
             return None;
         }
         self.outline.as_deref()
+    }
+
+    /// Returns the number of records.
+    pub(crate) fn len(&self) -> usize {
+        self.records.len()
     }
 
     /// Returns the record at a position, or `None` beyond the end.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use stentor_conventions::invariant;
 use stentor_mvcc::{ChangeId, Commit, Record};
 use stentor_proto::Revision;
 
@@ -58,6 +59,12 @@ impl RecentCommits {
     /// follow them, as after a snapshot. A commit that is partial or breaks history is itself dropped too.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let newest = self.newest;
+        invariant!(
+            commit.revision >= newest || commit.is_replacement,
+            "revision {} was committed after revision {newest}",
+            commit.revision
+        );
+
         let first = self.first_complete_revision(commit);
         let continuity = if first == newest.next() {
             Continuity::Directly
@@ -141,6 +148,15 @@ impl RecentCommits {
         let first = self.commits.partition_point(|commit| commit.to < from);
         let commits = self.commits.iter().skip(first).take(MAX_COPIED_COMMITS);
         Some(commits.cloned().collect())
+    }
+
+    /// Iterates over those records of revisions `from` to `to` that are in memory.
+    pub(crate) fn between(&self, from: Revision, to: Revision) -> impl Iterator<Item = &Record> {
+        let first = self.commits.partition_point(|commit| commit.to < from);
+        self.commits
+            .range(first..)
+            .take_while(move |commit| commit.from <= to)
+            .flat_map(move |commit| commit.between(from, to))
     }
 
     /// Returns the commit of `revision` if merging it with later commits would gain nothing: it is the newest commit,

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
+use stentor_conventions::invariant;
+use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::history::{Archive, Archived};
 use stentor_mvcc::internal::LargeDeleteKeys;
 use stentor_mvcc::{ChangeId, Commit, Extension, Observer, Record, Store};
@@ -32,7 +34,7 @@ use crate::hub::recipients::Recipients;
 use crate::hub::remote_events::RemoteEventPool;
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
-use crate::stream::SharedStream;
+use crate::stream::{DEFAULT_RESPONSE_BYTES, SharedStream};
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
@@ -41,6 +43,7 @@ const LARGE_COMMIT_BYTES: usize = 32 << 10;
 /// Minimum number of bytes read from history at a time. One response consumes that much, so no read is wasted even if
 /// there are too many readers for the cache.
 const MIN_CHUNK_BYTES: usize = 32 << 10;
+const _: () = assert!(MIN_CHUNK_BYTES >= DEFAULT_RESPONSE_BYTES);
 
 /// What happens to a watcher that asks to start below the compacted revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -323,8 +326,18 @@ impl Hub {
     /// Unregisters a stream. Its ranges must have been removed from the filter.
     pub(crate) fn close(&self, id: StreamId) {
         self.scheduled_wakes.cancel(id);
-        if self.streams.write().try_remove(id.0 as usize).is_none() {
+        let mut streams = self.streams.write();
+        if streams.try_remove(id.0 as usize).is_none() {
             InternalError::report(format_args!("{id:?} was closed twice"));
+        }
+
+        if streams.is_empty() {
+            let readers = self.readers.load(Ordering::Relaxed);
+            let range_bytes = self.range_bytes.load(Ordering::Relaxed);
+            invariant!(
+                readers == 0 && range_bytes == 0,
+                "the last stream has left {readers} readers and {range_bytes} bytes of ranges behind"
+            );
         }
     }
 
@@ -520,6 +533,19 @@ impl Hub {
     pub(crate) fn records_in_memory(&self, ids: &[ChangeId]) -> Option<Arc<[Record]>> {
         let recent = self.recent.read();
         ids.iter().map(|id| recent.find(*id).cloned()).collect()
+    }
+
+    /// Passes those changes of revisions `from` to `to` that are among the recent commits to `audit`, if they are few.
+    pub(crate) fn audit_recent(&self, from: Revision, to: Revision, audit: impl FnMut(&Record)) {
+        let recent = self.recent.read();
+        // If the store was just replaced by an older one, these are not the revisions that the caller has seen.
+        let is_same_history = to <= recent.newest;
+        let is_small = (1..)
+            .zip(recent.between(from, to))
+            .all(|(count, _)| should_audit(count));
+        if is_same_history && is_small {
+            recent.between(from, to).for_each(audit);
+        }
     }
 
     pub(crate) fn prev_kv_in_memory(&self, record: &Record) -> Option<PrevKv> {

@@ -76,7 +76,7 @@ impl HeldHistory {
     ) -> Result<Arc<HistoryChunk>, HistoryRead> {
         self.readers = unsynced_count as u32;
 
-        if let Some(chunk) = self.take_held(watcher.from, Some(&watcher.span)) {
+        if let Some(chunk) = self.take_held(watcher.from(), Some(&watcher.span)) {
             return Ok(self.hold(chunk));
         }
 

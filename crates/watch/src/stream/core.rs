@@ -4,6 +4,7 @@
 //! as creating and cancelling a watcher. If a part finds its state inconsistent, the stream might miss events. It then
 //! ends with [`StreamError::Internal`], and its client resumes from history.
 
+mod audit;
 mod compaction;
 mod delivery;
 mod gap;
@@ -183,7 +184,7 @@ impl Core {
     fn create_admitted(&mut self, shared: &SharedStream, watcher: Watcher, range: &KeyInterval) {
         let id = watcher.id;
         let options = watcher.options;
-        let requested = watcher.from;
+        let requested = watcher.from();
 
         // Register first, and then read the announced revision. The writer works in the opposite order, so the stream is
         // notified of every change above this revision.
@@ -404,6 +405,8 @@ impl Core {
             .next(&mut self.watchers, matched, has_unsynced, |revision| {
                 self.hub.wake_at(shared, revision);
             })?;
+
+        self.audit_notification(id, matched);
         Some(Reply::Progress {
             id,
             revision: matched,
@@ -433,6 +436,7 @@ impl Core {
         if !matches!(outcome, FillOutcome::Read(_)) {
             self.release_history();
         }
+        self.audit_states();
         self.report_usage();
         outcome
     }
@@ -542,7 +546,9 @@ impl Core {
         out: &mut dyn Outbox,
     ) -> Result<StepOutcome, Stop> {
         self.observe_tip(tip);
+        let unmatched = self.synced.matched().next();
         self.advance_matched(shared, tip);
+        self.audit_matching(unmatched);
 
         if let Some(notification) = self.next_notification(shared) {
             self.send_reply(notification, out);
@@ -691,9 +697,11 @@ impl Core {
     /// Returns the next revision that a watcher needs.
     pub(super) fn cursor(&self, watcher: &Watcher) -> Revision {
         match watcher.state {
-            SyncState::Unsynced => watcher.from,
-            SyncState::Synced | SyncState::Future => watcher.from.max(self.synced.matched().next()),
-            SyncState::Victim => watcher.from.max(self.synced.batch_from()),
+            SyncState::Unsynced => watcher.from(),
+            SyncState::Synced | SyncState::Future => {
+                watcher.from().max(self.synced.matched().next())
+            }
+            SyncState::Victim => watcher.from().max(self.synced.batch_from()),
         }
     }
 

@@ -7,6 +7,8 @@
 use std::sync::Arc;
 
 use prost::Message;
+use stentor_conventions::invariant;
+use stentor_conventions::invariants::should_audit;
 use stentor_proto::Revision;
 
 use super::Stop;
@@ -40,6 +42,30 @@ impl SelectedEvents {
     /// Returns false if the events exceed the largest message, and the watcher doesn't accept fragments.
     fn can_be_sent_to(&self, watcher: &Watcher) -> bool {
         self.bytes() <= MAX_EVENTS_BYTES as u64 || watcher.options.fragment()
+    }
+
+    /// Checks that the cursor advances, and passes no event that isn't sent. The events were selected among the
+    /// revisions `from` to `to` of `chunk`.
+    fn check(&self, watcher: &Watcher, chunk: &HistoryChunk, (from, to): (Revision, Revision)) {
+        let last = self.next.previous();
+        invariant!(
+            chunk.from <= from && from <= last && last <= to.min(chunk.to),
+            "watcher {} wants revisions {from} to {to}, and gets up to {last} from a chunk of {} to {}",
+            watcher.id,
+            chunk.from,
+            chunk.to
+        );
+
+        if should_audit(chunk.len()) && !chunk.is_outlined() {
+            let passed = chunk.between(from, last);
+            let wanted = passed.iter().filter(|record| watcher.wants(record)).count();
+            invariant!(
+                chunk.covers(from, Some(&watcher.span))
+                    && wanted == self.events.map_or(0, |events| events.count),
+                "watcher {} has {wanted} events from revision {from} on, but gets {self:?}",
+                watcher.id
+            );
+        }
     }
 }
 
@@ -149,6 +175,8 @@ impl EventEncoder {
                 held_history,
             )?,
         };
+
+        selected.check(watcher, chunk, (from, to));
 
         if !selected.can_be_sent_to(watcher) {
             return Err(Stop::TooLarge(key));

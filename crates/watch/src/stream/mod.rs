@@ -47,8 +47,15 @@ use crate::engine::{HistoryRead, Hub, Outbox, ReadDone, RelaySource, SentEvents}
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
 use crate::integrity::InternalError;
+use crate::outbox::PIECE_BYTES;
 use crate::sync::Mutex;
 use crate::watcher::WatcherKey;
+
+/// Default of [`StreamOptions::response_bytes`].
+pub(crate) const DEFAULT_RESPONSE_BYTES: usize = 32 << 10;
+
+// An ordinary response is encoded at once, so that its watchers can share it.
+const _: () = assert!(DEFAULT_RESPONSE_BYTES <= PIECE_BYTES);
 
 /// Creates the response header for a revision.
 pub type HeaderFn = Arc<dyn Fn(Revision) -> ResponseHeader + Send + Sync>;
@@ -118,7 +125,7 @@ impl Default for StreamOptions {
                 ..Default::default()
             }),
             fragment_bytes: 2 << 20,
-            response_bytes: 32 << 10,
+            response_bytes: DEFAULT_RESPONSE_BYTES,
             label: None,
             authority: Arc::new(AllowAll),
             source: None,

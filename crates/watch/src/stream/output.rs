@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use prost::Message;
+use stentor_conventions::invariant;
 use stentor_proto::etcdserverpb::WatchResponse;
 
 use super::Stop;
@@ -143,6 +144,11 @@ impl ResponseOutput {
 
     /// Sends an encoded response, as far as it fits into the outbox.
     pub(super) fn send(&mut self, head: &[u8], events: &[u8], out: &mut dyn Outbox) {
+        invariant!(
+            self.is_between_responses(),
+            "a response begins within another one"
+        );
+
         out.begin(head.len() + events.len());
         if out.room() >= head.len() + events.len() {
             out.put(head);
@@ -162,6 +168,11 @@ impl ResponseOutput {
 
     /// Begins a response that is encoded piece by piece.
     pub(super) fn begin_large(&mut self, response: LargeResponse, out: &mut dyn Outbox) {
+        invariant!(
+            self.is_between_responses(),
+            "a large response begins within another one"
+        );
+
         if let Some(len) = response.len_if_whole() {
             out.begin(len);
         }

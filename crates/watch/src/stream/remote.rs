@@ -57,7 +57,7 @@ pub(super) struct RemoteWatcher {
 impl RemoteWatcher {
     /// Returns the watcher's position if that answers a pending request for progress, and then forgets the request.
     pub(super) fn take_due_progress(&mut self) -> Option<Revision> {
-        let position = self.watcher.from.previous();
+        let position = self.watcher.from().previous();
         self.progress_due_at.take_if(|due_at| *due_at <= position)?;
         Some(position)
     }
@@ -210,7 +210,7 @@ impl Remote {
             remote.source_watch.request_progress();
 
             let due_at = now.max(remote.min_progress_revision);
-            let position = remote.watcher.from.previous();
+            let position = remote.watcher.from().previous();
             if position >= due_at {
                 reached.push((*id, position));
             } else if notification == Notification::Always {
@@ -317,7 +317,7 @@ pub(super) fn responses(
     for event in events {
         let revision = revision_of(&event);
         let event_bytes = event.encoded_len() + EVENT_OVERHEAD_BYTES;
-        let continues_revision = revision < watcher.from;
+        let continues_revision = revision < watcher.from();
         let is_full = if continues_revision {
             watcher.options.fragment() && last_response_bytes + event_bytes > options.fragment_bytes
         } else {
@@ -345,7 +345,7 @@ pub(super) fn responses(
         }
 
         last_response_bytes += event_bytes;
-        watcher.from = watcher.from.max(revision.next());
+        watcher.advance_past(revision);
     }
     responses
 }

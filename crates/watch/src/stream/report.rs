@@ -145,7 +145,7 @@ impl Core {
             .count();
         let remote_synced = remote_count - remote_unsynced;
 
-        let remote_cursors = self.remote_watchers().map(|remote| remote.watcher.from);
+        let remote_cursors = self.remote_watchers().map(|remote| remote.watcher.from());
         let cursor = remote_cursors.chain(self.local_cursor(backlog)).min();
 
         StreamReport {
@@ -180,7 +180,7 @@ impl Core {
             .keys()
             .filter_map(|key| self.watchers.get(key));
         unsynced
-            .map(|watcher| watcher.from)
+            .map(|watcher| watcher.from())
             .chain([synced_cursor])
             .min()
     }
@@ -204,18 +204,18 @@ impl Core {
             visit(match (watcher.state, backlog) {
                 (SyncState::Unsynced, _) => {
                     let since = self.unsynced.behind_since_unix_ms(key);
-                    watcher_report(watcher, WatcherState::Unsynced, watcher.from, since)
+                    watcher_report(watcher, WatcherState::Unsynced, watcher.from(), since)
                 }
                 (SyncState::Victim, _) => {
                     let since = self.synced.behind_since_unix_ms();
                     watcher_report(watcher, WatcherState::Victim, self.cursor(watcher), since)
                 }
                 (SyncState::Synced | SyncState::Future, Some(backlog)) => {
-                    let cursor = watcher.from.max(backlog.from);
+                    let cursor = watcher.from().max(backlog.from);
                     watcher_report(watcher, backlog.state, cursor, backlog.since_unix_ms)
                 }
                 (SyncState::Synced | SyncState::Future, None) => {
-                    let cursor = watcher.from.max(matched.next());
+                    let cursor = watcher.from().max(matched.next());
                     watcher_report(watcher, WatcherState::Synced, cursor, None)
                 }
             });
@@ -230,7 +230,7 @@ impl Core {
             visit(watcher_report(
                 &remote.watcher,
                 state,
-                remote.watcher.from,
+                remote.watcher.from(),
                 None,
             ));
         }
@@ -243,9 +243,9 @@ impl Core {
             let Some(watcher) = self.watchers.get(key) else {
                 continue;
             };
-            match self.unsynced.phase(key, watcher.from) {
+            match self.unsynced.phase(key, watcher.from()) {
                 CatchUpPhase::Replay => return None,
-                CatchUpPhase::Live => lowest = lowest.min(watcher.from),
+                CatchUpPhase::Live => lowest = lowest.min(watcher.from()),
             }
         }
         Some(lowest)

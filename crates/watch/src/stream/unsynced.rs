@@ -102,6 +102,10 @@ impl Unsynced {
         self.states.is_empty()
     }
 
+    pub(super) fn contains(&self, key: WatcherKey) -> bool {
+        self.states.contains_key(&key)
+    }
+
     pub(super) fn keys(&self) -> impl Iterator<Item = WatcherKey> {
         self.states.keys().copied()
     }
@@ -196,11 +200,11 @@ impl Unsynced {
             };
 
             let state = self.state_mut(key)?;
-            if watcher.from > tip {
+            if watcher.from() > tip {
                 // Either the watcher was created while the stream was being notified of a commit, or the store was
                 // replaced by an older one. The watcher continues once the store reaches its cursor.
                 waiting_count += 1;
-                lowest_awaited = lowest_awaited.min(watcher.from);
+                lowest_awaited = lowest_awaited.min(watcher.from());
             } else if state.debt_bytes >= quantum_bytes {
                 // The watcher skips this turn, since it received too much earlier. It must be visited again, so the
                 // count restarts.
@@ -286,7 +290,7 @@ impl Unsynced {
     pub(super) fn prioritize_readers_of(&mut self, chunk: &HistoryChunk, watchers: &Watchers) {
         let (readers, others): (Vec<_>, Vec<_>) = self.queue.drain(..).partition(|key| {
             let watcher = watchers.get(*key);
-            watcher.is_some_and(|watcher| chunk.covers(watcher.from, None))
+            watcher.is_some_and(|watcher| chunk.covers(watcher.from(), None))
         });
         self.queue = readers.into_iter().chain(others).collect();
     }

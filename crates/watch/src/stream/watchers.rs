@@ -201,7 +201,7 @@ impl Watchers {
         }
         if let Ok(LinkedSlot { watcher, .. }) = self.slots.linked_mut(slot) {
             watcher.state = state;
-            watcher.from = from;
+            watcher.advance_to(from);
         }
         if is_linked {
             self.link(slot).ok();
@@ -314,10 +314,10 @@ impl Watchers {
             if watcher.state != SyncState::Synced {
                 return;
             }
-            if watcher.from <= revision {
+            if watcher.from() <= revision {
                 found(key, watcher);
             } else {
-                late_starters.push((watcher.from, key.slot));
+                late_starters.push((watcher.from(), key.slot));
             }
         });
         late_starters
@@ -396,7 +396,7 @@ impl Watchers {
     fn link(&mut self, slot: u32) -> Result<(), InternalError> {
         let watcher = self.slots.linked(slot)?;
         if watcher.state == SyncState::Future {
-            self.future.insert((watcher.from, slot));
+            self.future.insert((watcher.from(), slot));
         }
 
         match watcher.span.kind() {
@@ -454,7 +454,7 @@ impl Watchers {
     fn unlink(&mut self, slot: u32) -> Result<(), InternalError> {
         let watcher = self.slots.linked(slot)?;
         if watcher.state == SyncState::Future {
-            self.future.remove(&(watcher.from, slot));
+            self.future.remove(&(watcher.from(), slot));
         }
 
         let unindexed = match watcher.span.kind() {
@@ -682,12 +682,13 @@ mod tests {
             if !all.is_empty() {
                 let place = random.random_range(0..all.len());
                 let known = all.values_mut().nth(place).unwrap();
+                let cursor = watchers.get(known.key).unwrap().from();
                 known.from = random
                     .random_bool(0.7)
-                    .then(|| id + random.random_range(-20..20).max(-id));
+                    .then(|| cursor.get().max(id + random.random_range(-20..20)));
                 match known.from {
                     Some(from) => watchers.join_synced(known.key, at(from), at(id - 1)),
-                    None => watchers.leave_synced(known.key, at(1)),
+                    None => watchers.leave_synced(known.key, cursor),
                 }
             }
 

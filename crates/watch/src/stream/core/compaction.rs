@@ -112,7 +112,7 @@ impl Core {
         let id = watcher.id;
         match decide(&facts) {
             GapDecision::Skip => {
-                watcher.from = facts.end;
+                watcher.advance_to(facts.end);
                 self.unsynced.retry_turn(key);
                 self.count_survival(key, EventOrigin::History);
             }
@@ -146,11 +146,11 @@ impl Core {
     fn facts_if_overtaken(&mut self, key: WatcherKey) -> Result<Option<GapFacts>, InternalError> {
         let history = self.hub.history.view();
         let watcher = self.watchers.existing_mut(key)?;
-        if Some(watcher.from) >= history.compacted() {
+        if Some(watcher.from()) >= history.compacted() {
             return Ok(None);
         }
 
-        let from = watcher.from;
+        let from = watcher.from();
         let options = watcher.options;
         let span = watcher.span.clone();
         let mut facts = self.facts_from_memory(&*history, &span.range(), options, from);
@@ -263,7 +263,7 @@ impl Core {
 
         let watcher = self.watchers.existing_mut(key)?;
         let id = watcher.id;
-        let from = watcher.from;
+        let from = watcher.from();
         let Some(overtaken) = self.unsynced.overtaken_mut(key) else {
             return Ok(());
         };

@@ -109,9 +109,12 @@ impl Core {
         out: &mut dyn Outbox,
     ) -> Result<StepOutcome, Stop> {
         if self.synced.is_delivered() {
+            let unmatched = self.synced.matched().next();
             if self.match_next(shared, tip)? == StepOutcome::Idle {
                 return Ok(StepOutcome::Idle);
             }
+            self.audit_matching(unmatched);
+
             if self.synced.is_delivered() {
                 // No watcher matched. End the turn anyway, so that many such revisions don't starve the unsynced
                 // watchers.
@@ -216,7 +219,7 @@ impl Core {
             // The watcher was cancelled, or overtaken by a compaction.
             _ => return Ok(None),
         };
-        let from = from.max(watcher.from);
+        let from = from.max(watcher.from());
         self.held_history.origin = EventOrigin::History;
 
         // Reuse the bytes of the previous victim if it had the same range, options and cursor.
@@ -266,7 +269,7 @@ impl Core {
         }
 
         let watcher = self.watchers.existing_mut(victim.key)?;
-        watcher.from = watcher.from.max(sent.next);
+        watcher.advance_to(sent.next);
         if needs_more {
             self.synced.requeue_victim(victim.key)
         } else {
@@ -284,12 +287,12 @@ impl Core {
         let history = self.hub.history.view();
         let concerned = self.watchers.select(|watcher| {
             watcher.state != SyncState::Unsynced
-                && watcher.from <= to
+                && watcher.from() <= to
                 && !watcher.options.excludes_all_events()
                 && catch_up::may_have_changed(
                     &*history,
                     &watcher.span,
-                    (from.max(watcher.from), to),
+                    (from.max(watcher.from()), to),
                 )
         });
 
@@ -316,7 +319,7 @@ impl Core {
         since_unix_ms: Option<u64>,
     ) -> Result<(), InternalError> {
         let watcher = self.watchers.existing_mut(key)?;
-        let from = from.max(watcher.from);
+        let from = from.max(watcher.from());
 
         // Remove a victim from the batch's count before its state changes. Otherwise the batch would report it as never
         // served.
@@ -404,7 +407,7 @@ impl Core {
     ) -> Result<SelectedEvents, Stop> {
         self.held_history.origin = origin;
         let watcher = &*self.watchers.existing_mut(key)?;
-        let from = watcher.from;
+        let from = watcher.from();
 
         let unsynced_count = self.unsynced.len();
         let phase = self.unsynced.phase(key, from);
@@ -448,7 +451,7 @@ impl Core {
         key: WatcherKey,
         sent: SelectedEvents,
     ) -> Result<(), InternalError> {
-        self.watchers.existing_mut(key)?.from = sent.next;
+        self.watchers.existing_mut(key)?.advance_to(sent.next);
 
         let matched = self.synced.matched();
         if !self.unsynced.remove_if_caught_up(key, sent.next, matched)? {

@@ -41,7 +41,7 @@ impl Core {
         let request = NetChangesRequest {
             watcher: key,
             range: watcher.span.range(),
-            from: watcher.from,
+            from: watcher.from(),
             unfinished: unfinished.map(Box::new),
             options: watcher.options,
             response_bytes: self.options.response_bytes.min(self.options.fragment_bytes),
@@ -98,7 +98,7 @@ impl Core {
             self.held_history.origin = EventOrigin::Remains;
             self.output.begin_large(response, out);
         } else if page.rest.is_done() {
-            watcher.from = page.rest.end();
+            watcher.advance_to(page.rest.end());
             overtaken.page = None;
             self.output
                 .reply(gap_reply(watcher, GapPart::End, Vec::new()));
@@ -117,7 +117,7 @@ fn gap_reply(watcher: &Watcher, part: GapPart, events: Vec<Event>) -> Reply {
     Reply::Gap {
         id: watcher.id,
         part,
-        revision: watcher.from.previous(),
+        revision: watcher.from().previous(),
         events,
     }
 }

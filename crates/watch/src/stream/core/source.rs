@@ -55,7 +55,7 @@ impl Core {
         if let Some(mut watcher) = self.detach(shared, key)
             && let Some(remote) = &mut self.remote
         {
-            watcher.from = start.from;
+            watcher.advance_to(start.from);
             watcher.state = SyncState::Synced;
             let is_copied = remote.is_copied(&watcher.span.range());
             remote.add(watcher, start.min_progress_revision, query);
@@ -104,11 +104,11 @@ impl Core {
                 if part != GapPart::End {
                     return StepOutcome::Worked;
                 }
-                watcher.from = revision.next();
+                watcher.advance_past(revision);
             }
-            SourceItem::Progress(revision) if revision < watcher.from => {}
+            SourceItem::Progress(revision) if revision < watcher.from() => {}
             SourceItem::Progress(revision) => {
-                watcher.from = revision.next();
+                watcher.advance_past(revision);
                 let is_due = remote.take_due_progress().is_some();
                 if std::mem::take(&mut remote.wants_progress) || is_due {
                     self.output.reply(Reply::Progress { id, revision });
@@ -137,7 +137,7 @@ impl Core {
         }
 
         let has_reached_copy =
-            remote.is_copied && remote::is_in_copy(remote.watcher.from, tip.compacted);
+            remote.is_copied && remote::is_in_copy(remote.watcher.from(), tip.compacted);
         if has_reached_copy && let Some(watcher) = remotes.remove(id) {
             self.make_local(shared, watcher);
         }
@@ -151,7 +151,7 @@ impl Core {
         watcher: Watcher,
         compacted: Option<Revision>,
     ) {
-        let from = watcher.from;
+        let from = watcher.from();
         let key = self.make_local(shared, watcher);
         self.bypass_memory(key, from, compacted);
         self.source_refused(key, from);
@@ -159,7 +159,7 @@ impl Core {
 
     /// Lets a watcher that was remote continue at its cursor.
     fn make_local(&mut self, shared: &SharedStream, watcher: Watcher) -> WatcherKey {
-        let start = StartPosition::continuing_at(watcher.from);
+        let start = StartPosition::continuing_at(watcher.from());
         let key = self.register(shared, watcher);
         self.start(shared, key, start, self.hub.announced());
 
@@ -199,7 +199,7 @@ impl Core {
         // delivery.
         let void_ids: Vec<_> = self
             .all_watchers()
-            .filter(|watcher| watcher.from < void_below)
+            .filter(|watcher| watcher.from() < void_below)
             .map(|watcher| watcher.id)
             .collect();
         for id in void_ids {
@@ -234,7 +234,7 @@ impl Core {
         self.advance_matched(shared, tip);
         self.progress
             .schedule_for(self.synced.matched(), &mut self.watchers, |watcher| {
-                Some(watcher.from) <= tip.compacted
+                Some(watcher.from()) <= tip.compacted
             });
         while let Some(notification) = self.next_notification(shared) {
             self.output.reply(notification);
