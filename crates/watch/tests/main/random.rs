@@ -53,20 +53,23 @@ fn pick(random: &mut SmallRng, choices: &[usize]) -> usize {
 /// Runs one case, checking some properties on the way.
 fn one(seed: u64) -> Run {
     let random = &mut SmallRng::seed_from_u64(seed);
+    // Some limits are constants, such as the size of a piece of a response. Only large values reach those.
+    let scale = if seed.is_multiple_of(8) { 300 } else { 1 };
     let options = HubOptions {
-        recent_bytes: pick(random, &[0, 400, 2000, 100_000]),
-        cache_bytes: pick(random, &[0, 1000, 1 << 20]),
-        chunk_bytes: pick(random, &[1, 300, 2000, 1 << 20]),
+        recent_bytes: scale * pick(random, &[0, 400, 2000, 100_000]),
+        cache_bytes: scale * pick(random, &[0, 1000, 1 << 20]),
+        chunk_bytes: scale * pick(random, &[1, 300, 2000, 1 << 20]),
         ..HubOptions::default()
     };
     let stream_options = StreamOptions {
-        fragment_bytes: pick(random, &[150, 400, 2 << 20]),
-        response_bytes: pick(random, &[1, 200, 1 << 20]),
+        fragment_bytes: scale * pick(random, &[150, 400, 2 << 20]),
+        response_bytes: scale * pick(random, &[1, 200, 1 << 20]),
         ..StreamOptions::default()
     };
     let keeps = Keeps {
         tombstone_bytes: pick(random, &[0, 40, usize::MAX, usize::MAX]),
         archive_bytes: [None, None, None, Some(3_000), Some(u64::MAX)][seed as usize % 5],
+        commit_tombstone_bytes: pick(random, &[0, 300, usize::MAX, usize::MAX]),
     };
     let mut run = Run::keeping(keeps, options, stream_options);
 
@@ -75,12 +78,12 @@ fn one(seed: u64) -> Run {
     for _ in 0..clients {
         let client = run.client();
         // Some clients take whole responses, others a few bytes at a time.
-        run.clients[client].connection.room = pick(random, &[0, 0, 7, 60, 1000]);
+        run.clients[client].connection.room = scale * pick(random, &[0, 0, 7, 60, 1000]);
     }
 
     let wild = random.random_bool(0.3);
     for step in 0..random.random_range(20..150) {
-        act(&mut run, random, wild);
+        act(&mut run, random, wild, scale);
         if step % 16 == 0 {
             run.count_states();
         }
@@ -90,22 +93,23 @@ fn one(seed: u64) -> Run {
     run
 }
 
-fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
+/// Takes a random step. `scale` multiplies the size of values.
+fn act(run: &mut Run, random: &mut SmallRng, wild: bool, scale: usize) {
     let client = random.random_range(0..run.clients.len());
     match random.random_range(0..110) {
         0..25 => {
-            let writes = writes(random);
+            let writes = writes(random, scale);
             run.write(&writes);
         }
         // Exceeds the revisions that an inbox records individually.
         25 if random.random_bool(0.3) => {
             for _ in 0..80 {
-                run.write(&writes(random));
+                run.write(&writes(random, scale));
             }
         }
         25..35 => {
             let group: Vec<Vec<Write>> = (0..random.random_range(1..6))
-                .map(|_| writes(random))
+                .map(|_| writes(random, scale))
                 .collect();
             run.write_group(&group);
         }
@@ -127,10 +131,10 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
         80..84 => {
             let stream = &mut run.clients[client];
             let id = stream.ledger.live().next().map_or(7, |(id, _)| id);
-            stream.stream.cancel(id);
+            stream.for_request().cancel(id);
         }
-        84..88 => run.clients[client].stream.request_progress(),
-        88..90 => run.clients[client].stream.tick(),
+        84..88 => run.clients[client].for_request().request_progress(),
+        88..90 => run.clients[client].for_request().tick(),
         90 => run.forget_read(client),
         91..94 => {
             let newest = run.log.revision;
@@ -142,11 +146,12 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
         98 if random.random() => run.reopen(),
         98 => {
             let writes: Vec<Vec<Write>> = (0..random.random_range(0..20))
-                .map(|_| writes(random))
+                .map(|_| writes(random, scale))
                 .collect();
             let compacted_back = random.random_bool(0.3).then(|| random.random_range(0..30));
             run.replace(&writes, compacted_back);
         }
+        99 if random.random_bool(0.3) => run.hub.expire_caches(),
         99..101 => _ = run.step_archive(),
         101 if random.random_bool(0.3) => run.break_history(),
         101 => {
@@ -154,7 +159,7 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool) {
             run.crash();
         }
         102..105 => reclaim(run),
-        105..109 => compact_during_gap(run, client, random),
+        105..109 => compact_during_gap(run, client, random, scale),
         _ => run.drain(client),
     }
 }
@@ -179,14 +184,14 @@ fn compact_during_response(run: &mut Run, client: usize, otherwise: i64) {
     }
 }
 
-fn compact_during_gap(run: &mut Run, client: usize, random: &mut SmallRng) {
+fn compact_during_gap(run: &mut Run, client: usize, random: &mut SmallRng, scale: usize) {
     for _ in 0..30 {
         if run.clients[client]
             .ledger
             .live()
             .any(|(_, seen)| seen.open_gap.is_some())
         {
-            run.write(&writes(random));
+            run.write(&writes(random, scale));
             run.compact(run.log.revision);
             return reclaim(run);
         }
@@ -198,36 +203,36 @@ fn key(random: &mut SmallRng) -> String {
     KEYS[random.random_range(0..KEYS.len())].to_owned()
 }
 
-fn value(random: &mut SmallRng) -> String {
+fn value(random: &mut SmallRng, scale: usize) -> String {
     // A few values are large enough for a sparse chunk to be cached.
     let len = if random.random_bool(0.005) {
         4_000
     } else {
-        random.random_range(0..60)
+        scale * random.random_range(0..60)
     };
     "v".repeat(len)
 }
 
-fn writes(random: &mut SmallRng) -> Vec<Write> {
+fn writes(random: &mut SmallRng, scale: usize) -> Vec<Write> {
     match random.random_range(0..10) {
-        0..5 => vec![Write::Put(key(random), value(random))],
+        0..5 => vec![Write::Put(key(random), value(random, scale))],
         5..7 => vec![Write::Delete(key(random), String::new())],
         7 => vec![
             Write::Delete("a".into(), "c".into()),
-            Write::Put("z".into(), value(random)),
+            Write::Put("z".into(), value(random, scale)),
         ],
         // Two changes of a key in one revision.
         8 if random.random() => vec![
             Write::Delete("b".into(), "\0".into()),
-            Write::Put("b".into(), value(random)),
+            Write::Put("b".into(), value(random, scale)),
         ],
         8 => vec![
-            Write::Put("d".into(), value(random)),
+            Write::Put("d".into(), value(random, scale)),
             Write::Delete("b".into(), "\0".into()),
         ],
         _ => KEYS
             .iter()
-            .map(|key| Write::Put((*key).into(), value(random)))
+            .map(|key| Write::Put((*key).into(), value(random, scale)))
             .collect(),
     }
 }
@@ -291,6 +296,8 @@ impl Reached {
         self.pieces += other.pieces;
         self.broken += other.broken;
         self.replaced += other.replaced;
+        self.woken += other.woken;
+        self.large_responses += other.large_responses;
     }
 
     /// Fails if many cases together have not reached everything.
@@ -340,6 +347,11 @@ impl Reached {
             ("unsynced watchers", self.unsynced),
             ("victims", self.victims),
             ("pieces of responses", self.pieces),
+            ("streams that were woken", self.woken),
+            (
+                "responses that were encoded in pieces",
+                self.large_responses,
+            ),
             ("streams that end within a response", self.broken),
             (
                 "watched stores that were replaced by newer ones",

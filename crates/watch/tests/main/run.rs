@@ -2,8 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use prost::Message;
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
@@ -51,6 +54,8 @@ pub(crate) struct Reached {
     pub(crate) pieces: usize,
     pub(crate) broken: usize,
     pub(crate) replaced: usize,
+    pub(crate) woken: usize,
+    pub(crate) large_responses: usize,
 }
 
 pub(crate) struct Run {
@@ -69,21 +74,24 @@ pub(crate) struct Run {
     oldest_known_revision: i64,
 }
 
-/// What a store keeps of its compacted history.
+/// What a store keeps of its compacted history, and of a commit's tombstones.
 #[derive(Clone, Copy)]
 pub(crate) struct Keeps {
     pub(crate) tombstone_bytes: usize,
     pub(crate) archive_bytes: Option<u64>,
+    /// Beyond this, a commit lacks the tombstones of a delete, and the hub learns only its keys.
+    pub(crate) commit_tombstone_bytes: usize,
 }
 
 impl Keeps {
     pub(crate) const TOMBSTONES: Keeps = Keeps {
         tombstone_bytes: usize::MAX,
         archive_bytes: None,
+        commit_tombstone_bytes: usize::MAX,
     };
     pub(crate) const EVERYTHING: Keeps = Keeps {
-        tombstone_bytes: usize::MAX,
         archive_bytes: Some(u64::MAX),
+        ..Keeps::TOMBSTONES
     };
 
     fn has_all_events(self) -> bool {
@@ -103,6 +111,44 @@ pub(crate) struct Client {
     doomed: Option<i64>,
     /// The client's side of the connection.
     pub(crate) connection: Connection,
+    /// Set while the task of a real server would be waiting for [`WatchStream::changed`].
+    sleep: Option<Arc<Sleep>>,
+}
+
+impl Client {
+    /// Returns the stream, to pass it a request. A real server runs the stream after that, even if it wasn't woken.
+    pub(crate) fn for_request(&mut self) -> &mut WatchStream {
+        self.sleep = None;
+        &mut self.stream
+    }
+
+    /// Returns whether a periodic progress notification may have been waiting for a watcher's start revision. Nothing
+    /// wakes a stream for that, since the next tick does.
+    fn may_have_late_notification(&self) -> bool {
+        self.ledger.live().any(|(_, seen)| {
+            seen.request.progress_notify && seen.events.is_empty() && seen.noted < seen.start()
+        })
+    }
+
+    /// Waits for the idle stream, unless it has something to do already.
+    fn fall_asleep(&mut self) {
+        let sleep = Arc::new(Sleep::default());
+        let waker = Waker::from(sleep.clone());
+        let changed = self.stream.poll_changed(&mut Context::from_waker(&waker));
+        self.sleep = changed.is_pending().then_some(sleep);
+    }
+}
+
+/// Records whether a task was woken.
+#[derive(Default)]
+struct Sleep {
+    is_over: AtomicBool,
+}
+
+impl Wake for Sleep {
+    fn wake(self: Arc<Sleep>) {
+        self.is_over.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Run {
@@ -192,6 +238,7 @@ impl Run {
             are_below_break: VecDeque::new(),
             doomed: None,
             connection: Connection::default(),
+            sleep: None,
         });
         self.clients.len() - 1
     }
@@ -258,7 +305,7 @@ impl Run {
         let is_below = (1..self.oldest_known_revision.min(self.log.compacted()))
             .contains(&request.start_revision);
         self.clients[client].are_below_break.push_back(is_below);
-        self.clients[client].stream.create(request);
+        self.clients[client].for_request().create(request);
     }
 
     /// Returns what a client has received for a watcher of its current stream.
@@ -281,9 +328,21 @@ impl Run {
             return true;
         }
 
+        // Whatever a stream does although nothing has woken it, it would never do in a real server.
+        let was_woken = this
+            .sleep
+            .take()
+            .map(|sleep| sleep.is_over.load(Ordering::Relaxed));
         let next = this.stream.fill(this.connection.open());
         let response = this.connection.take();
         let got = response.is_some() || this.connection.has_moved();
+        let has_worked = got || matches!(next, FillOutcome::Read(_));
+        assert!(
+            !has_worked || was_woken != Some(false) || this.may_have_late_notification(),
+            "the stream was not woken for {response:?}"
+        );
+
+        self.reached.woken += usize::from(has_worked && was_woken.is_some());
         self.reached.pieces += usize::from(response.is_none() && got);
         if let Some(response) = response {
             self.receive(client, &response);
@@ -291,7 +350,10 @@ impl Run {
 
         match next {
             FillOutcome::Full | FillOutcome::More => {}
-            FillOutcome::Idle => return got,
+            FillOutcome::Idle => {
+                self.clients[client].fall_asleep();
+                return got;
+            }
             FillOutcome::Read(read) => {
                 self.reached.reads += 1;
                 self.clients[client].read = Some(read);
@@ -426,6 +488,7 @@ impl Run {
                     .filter(|event| event.prev_kv.is_some())
                     .count();
                 reached.fragments += usize::from(*fragment);
+                reached.large_responses += usize::from(response.encoded_len() > 64 << 10);
             }
         }
     }
@@ -438,6 +501,7 @@ impl Run {
         this.read = None;
         this.are_below_break.clear();
         this.doomed = None;
+        this.sleep = None;
         this.connection = Connection::of_room(this.connection.room);
 
         for request in this.ledger.resume() {
@@ -549,5 +613,6 @@ pub(crate) fn open(disk: &Disk) -> Arc<Store> {
 fn open_keeping(disk: &Disk, keeps: Keeps) -> Arc<Store> {
     let mut options = Options::default();
     options.kept_tombstone_bytes = keeps.tombstone_bytes;
+    options.tombstone_bytes = keeps.commit_tombstone_bytes;
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())
 }
