@@ -49,6 +49,22 @@ jobs:
           path: target/llvm-cov/html
           if-no-files-found: error
 
+  mutation:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - uses: ./.github/actions/rust
+      - run: cargo install --locked cargo-mutants cargo-nextest
+      # The periods overlap, since scheduled runs can start late.
+      - name: Find the changes of the last day
+        run: git diff "$(git rev-list --first-parent --max-count=1 --before='30 hours ago' HEAD)" HEAD >"$RUNNER_TEMP/changes.diff"
+      - run: cargo xtask mutate -- --in-place --in-diff "$RUNNER_TEMP/changes.diff"
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

@@ -14,6 +14,7 @@ mod kubernetes;
 mod layers;
 mod machine;
 mod msrv;
+mod mutate;
 mod native;
 mod packages;
 mod peers;
@@ -153,6 +154,12 @@ const TASKS: &[Task] = &[
         python::run,
     ),
     task("fuzz", "Fuzz the decoders", fuzz::USAGE, fuzz::run),
+    task(
+        "mutate",
+        "Break the core on purpose, and check that the tests notice",
+        mutate::USAGE,
+        mutate::run,
+    ),
     task(
         "bench",
         "Compare the cost of Stentor and etcd",
