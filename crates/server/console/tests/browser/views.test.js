@@ -150,6 +150,21 @@ test("Leases leads from an election to the lease of its leader", async (t) => {
   await see(page, ".empty", "has expired or was revoked");
 });
 
+test("a filter stays in the view in which it was set", async (t) => {
+  const page = await browser.open(t, member, "#/keys?prefix=/config/&find=checkout");
+  await see(page, ".matches button", CONFIG);
+  const tabs = page.getByRole("navigation", { name: "Views" }).getByRole("link");
+  for (const tab of await tabs.all()) assert.match(await tab.getAttribute("href"), /^#\/\w+$/);
+
+  await tabs.filter({ hasText: "Leases" }).click();
+  await see(page, "[aria-label=Leases] h1", /^[1-9]\d* leases/);
+  assert.equal(await page.getByLabel("Filter by prefix").inputValue(), "");
+
+  await page.goBack();
+  await see(page, ".matches button", CONFIG);
+  assert.equal(await page.getByLabel("Filter by prefix").inputValue(), "/config/");
+});
+
 test("a slow watcher stands out", async (t) => {
   const page = await browser.open(t, member, "#/watchers");
   await see(page, "tbody tr.slow:first-child", /\/orders\/\*.*analytics/);
@@ -201,7 +216,7 @@ test("Usage names the prefix whose history has filled the quota", async (t) => {
   await see(page, "tbody tr:first-child", /\/hog\/.*\d MiB.*0 B.*\d MiB/);
   await see(page, ".notice", /A compaction would free ~?1\d MiB/);
 
-  // The tabs keep the prefix of the previous view, which must not hide that the store is full.
+  // A prefix must not hide that the store is full.
   const filtered = await browser.open(t, member, "#/usage?prefix=/config/");
   await see(filtered, "[role=alert]", "puts are refused");
   await see(filtered, ".notice", /of its quota\. The figures below cover only this prefix/);

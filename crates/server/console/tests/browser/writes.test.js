@@ -132,6 +132,8 @@ test("hostile keys and values are shown as text", async (t) => {
   const page = await browser.open(t, member, "#/live?prefix=!");
   for (const label of labels.values()) await see(page, ".change .key", label);
   await page.keyboard.press("3");
+  await page.getByRole("tree").waitFor();
+  await page.getByLabel("Filter by prefix").fill("!");
   for (const label of labels.values()) {
     await page.getByRole("treeitem", { name: label, exact: true }).click();
     await see(page, "h1", label);

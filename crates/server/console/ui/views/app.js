@@ -71,8 +71,9 @@ function Console({ gateway, onLogOut }) {
     return () => removeEventListener("keydown", runShortcut);
   }, []);
 
+  // A tab passes on no parameters, since a filter that was set elsewhere would hide things unnoticed.
   const tab = ({ name, title }, index) => html`
-    <a href=${link(name, { prefix: params.prefix })} aria-current=${name === view.name ? "page" : undefined}
+    <a href=${link(name)} aria-current=${name === view.name ? "page" : undefined}
       aria-keyshortcuts=${index + 1}>${title}</a>
   `;
   const user = session ? session.access.user : gateway.login?.user;
