@@ -87,7 +87,7 @@ add_manual() {
         sed "s/^\(.TH \)[A-Z]*/\1${page^^}/; s/^$2 \\\\- /$page \\\\- /" >"$files/man/$page.1"
     while read -r command about; do
         [[ $command == help ]] || add_manual "$about" "${@:2}" "$command"
-    done < <(COLUMNS=1000 "${@:2}" --help | sed -n '/^Commands:/,/^$/ s/^  \([a-z]\)/\1/p')
+    done < <(COLUMNS=1000 "${@:2}" --help | sed -n '/^Commands.*:$/,/^$/ s/^  \([a-z]\)/\1/p')
 }
 
 add_documents() {

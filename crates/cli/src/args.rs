@@ -9,10 +9,10 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use crate::cmd::CtlCommand;
 use crate::failure::Result;
 use crate::flags::like_go;
-use crate::guesses;
 use crate::print::show;
 use crate::session::Globals;
 use crate::usage::{CommandPath, help_or_failure};
+use crate::{guesses, help};
 
 /// A command line client for Stentor and etcd.
 #[derive(Debug, Parser)]
@@ -77,7 +77,7 @@ fn make_global(flag: clap::Arg) -> clap::Arg {
 
 /// Parses the command line. Prints help if requested, and then returns `None`.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<CommandLine>> {
-    let command = command();
+    let command = help::with_groups(command());
     let mut args = args.into_iter().collect::<Vec<_>>();
     replace_synonym(&command, &mut args);
 
@@ -91,7 +91,8 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<C
     match parsed {
         Ok(args) => return Ok(Some(args)),
         Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
-            show(self::command().render_help().to_string())?;
+            let mut program = help::with_groups(self::command());
+            show(program.render_help().to_string())?;
         }
         Err(error) => help_or_failure(&error, &command_path)?,
     }

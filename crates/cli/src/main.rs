@@ -41,6 +41,7 @@ mod failure;
 mod flags;
 mod go;
 mod guesses;
+mod help;
 mod interrupts;
 mod json;
 mod moment;

@@ -112,6 +112,11 @@ fn help_and_completions_need_no_server() {
     }
     assert!(ours("", "watch --help").out.contains("Examples:"));
 
+    for line in ["--help", "-h", "help", "--debug"] {
+        let help = ours("", line).out;
+        assert!(help.contains("\nCommands for keys:\n  get "), "{help}");
+    }
+
     for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
         let script = ours("", &format!("completion {shell}")).out;
         assert!(script.contains("keep-alive"), "{shell}");
