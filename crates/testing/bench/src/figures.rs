@@ -10,8 +10,8 @@ use crate::load::watchers::{EventCounts, WatchObservations};
 use crate::target::Used;
 
 /// Suffixes of the names of figures; see [`Figures::add_equal_rates`].
-const AT_FULL_LOAD: &str = ", at full load";
-const AT_EQUAL_RATES: &str = ", at equal rates";
+pub(crate) const AT_FULL_LOAD: &str = ", at full load";
+pub(crate) const AT_EQUAL_RATES: &str = ", at equal rates";
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -69,7 +69,12 @@ fn draw_line(row: &Area<'_>, line: &Line<'_>) -> Result<()> {
 
     let text = line.result().context("a server has no figure")?;
     let bold = ("sans-serif", 18, FontStyle::Bold).into_font();
-    let bold = bold.color(&SERVERS[0].1).pos(font().pos);
+    let colour = if line.is_stentor_worse() {
+        TEXT
+    } else {
+        SERVERS[0].1
+    };
+    let bold = bold.color(&colour).pos(font().pos);
     label.draw_text(&line.label, &font(), (0, middle))?;
     result.draw_text(&text, &bold, (0, middle))?;
 

@@ -1,6 +1,7 @@
 //! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of several runs.
 
 mod chart;
+mod names;
 mod readme;
 
 use std::cmp::Ordering;
@@ -54,8 +55,8 @@ const SUITES: [(Suite, &str, &str); 6] = [
 
 /// Times that describe the load generator or the network, rather than a server.
 const TIMES_OF_THE_SETUP: [&str; 2] = ["sent late", "round trip of the link"];
-/// The highest ratio that the documents round to 1.0.
-const TIE: f64 = 1.05;
+/// The share by which two runs of the same server can differ. A smaller difference between the servers is a tie.
+const NOISE: f64 = 0.3;
 
 /// The runs of those [`SUITES`] that have been measured, with their commands.
 type Runs = [(&'static str, SuiteRun)];
@@ -130,10 +131,10 @@ const EVENTS: Shown = &[
 #[rustfmt::skip]
 const CONTENTS: &[(&str, &str, Shown)] = &[
     ("kwok", "Kubernetes with 1,000 nodes", &[(Cpu, "server CPUs"), RSS]),
-    ("kwok", "Write to its API server", &[(Median, "write p50"), (P99, "write p99")]),
+    ("kwok", "Write to Kubernetes with 1,000 nodes", &[(Median, "write p50"), (P99, "write p99")]),
     ("kwok", "Starting one of 10,000 pods", &[(Cpu, "server CPU per started pod")]),
     ("kubernetes", "Model of 5,000 nodes", &[(Cpu, "server CPUs"), RSS]),
-    ("kubernetes", "Write in that model", &[(Median, "write p50"), (P99, "write p99")]),
+    ("kubernetes", "Write in the model of 5,000 nodes", &[(Median, "write p50"), (P99, "write p99")]),
     ("put-1", "Put, one client", PUTS),
     ("put-100", "Put, 100 clients", PUTS),
     ("cluster-put-100", "Put, three members", PUTS),
@@ -194,9 +195,9 @@ const CONTENTS: &[(&str, &str, Shown)] = &[
     ("store", "Restore of a million keys", &[(Time, "restore")]),
     ("store", "New member with a million keys", &[(Time, "new member")]),
     ("store", "Compaction of 500,000 deleted keys", &[(Cpu, "server CPU, compaction")]),
-    ("store", "Put during that backup", &[(P99, "backup: put p99")]),
-    ("store", "Put while that member joins", &[(P99, "new member: put p99")]),
-    ("store", "Put during that compaction", &[(P99, "compaction: put p99")]),
+    ("store", "Put during a backup of a million keys", &[(P99, "backup: put p99")]),
+    ("store", "Put while a member with a million keys joins", &[(P99, "new member: put p99")]),
+    ("store", "Put during a compaction of 500,000 deleted keys", &[(P99, "compaction: put p99")]),
     ("store", "A million keys",
         &[(Failures, "backup: failed puts"), (Failures, "new member: failed puts"), (Failures, "compaction: failed puts")]),
     ("store-machine", "A million values of 1 KiB", &[(Machine, "hashing with SHA-256"), (Machine, "copying with a sync")]),
@@ -215,6 +216,14 @@ pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
         .filter(|(name, ..)| *name == row.name)
         .flat_map(|(_, _, shown)| *shown)
         .map(|(_, name)| *name)
+}
+
+/// How Stentor compares with etcd in a figure.
+#[derive(Clone, Copy, PartialEq)]
+enum Verdict {
+    Worse,
+    Tie,
+    Better,
 }
 
 /// A figure of both servers.
@@ -241,26 +250,34 @@ impl Line<'_> {
         f64::total_cmp(&self.ratio().unwrap_or(0.0), &other.ratio().unwrap_or(0.0))
     }
 
+    /// Returns `None` if a server has failed.
+    fn verdict(&self) -> Option<Verdict> {
+        let ratio = self.ratio()?;
+        Some(if ratio >= 1.0 + NOISE {
+            Verdict::Worse
+        } else if ratio.recip() >= 1.0 + NOISE {
+            Verdict::Better
+        } else {
+            Verdict::Tie
+        })
+    }
+
     fn is_stentor_worse(&self) -> bool {
-        self.ratio() > Some(1.0)
+        self.verdict() == Some(Verdict::Worse)
     }
 
     /// Compares the servers in words, such as "2.6 times less CPU". Returns `None` if a server has failed.
     fn result(&self) -> Option<String> {
         let ratio = self.ratio()?;
-        let factor = ratio.max(ratio.recip());
-        if factor < TIE {
-            return Some("about the same".to_owned());
-        }
-
-        let times = Unit::Ratio.round(factor, None) + " times";
-        Some(match (self.kind, self.is_stentor_worse()) {
-            (Cpu, false) => format!("{times} less CPU"),
-            (Cpu, true) => format!("{times} as much CPU"),
-            (Memory, false) => format!("{times} less memory"),
-            (Memory, true) => format!("{times} as much memory"),
-            (_, false) => format!("{times} as fast"),
-            (_, true) => format!("etcd is {times} as fast"),
+        let times = Unit::Ratio.round(ratio.max(ratio.recip()), None) + " times";
+        Some(match (self.kind, self.verdict()?) {
+            (_, Verdict::Tie) => "about the same".to_owned(),
+            (Cpu, Verdict::Better) => format!("{times} less CPU"),
+            (Cpu, Verdict::Worse) => format!("{times} as much CPU"),
+            (Memory, Verdict::Better) => format!("{times} less memory"),
+            (Memory, Verdict::Worse) => format!("{times} as much memory"),
+            (_, Verdict::Better) => format!("{times} as fast"),
+            (_, Verdict::Worse) => format!("etcd is {times} as fast"),
         })
     }
 
@@ -300,7 +317,7 @@ fn saved_lines<'a>(row: &'static str, outcome: &'a RowOutcome) -> impl Iterator<
     outcome.server.0.iter().filter_map(move |ours| {
         Some(Line {
             row,
-            label: format!("`{row}`: {}", ours.name),
+            label: format!("{}: {}", names::of_load(row)?, names::of_figure(&ours.name)),
             kind: FigureKind::of(ours)?,
             figures: [Some(ours), outcome.peer.find(&ours.name)],
         })
@@ -318,7 +335,7 @@ fn add_greatest_losses<'a>(lines: &mut Vec<Line<'a>>, runs: &'a Runs) {
             .iter()
             .filter(|line| line.row == row.name)
             .filter_map(Line::ratio)
-            .fold(TIE, f64::max);
+            .fold(1.0, f64::max);
         let greatest_loss = saved_lines(row.name, outcome)
             .filter(|line| line.ratio() > Some(worst_shown))
             .max_by(Line::compare_ratios);
@@ -355,6 +372,15 @@ fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>) -> String {
         let [ours, theirs] = line.values(SpreadDisplay::Shown);
         let result = line.result().unwrap_or_default();
         table.0.push(vec![line.label.clone(), ours, theirs, result]);
+    }
+    table.markdown()
+}
+
+fn table_of_ties<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>) -> String {
+    let mut table = Table::new(&["Load", "Stentor", "etcd"]);
+    for line in lines {
+        let [ours, theirs] = line.values(SpreadDisplay::Shown);
+        table.0.push(vec![line.label.clone(), ours, theirs]);
     }
     table.markdown()
 }
@@ -452,20 +478,31 @@ fn page_part(runs: &Runs) -> String {
 
     page += "\n## The loads\n\n";
     for row in ROWS {
-        if figures_of(row).next().is_some() && find_outcome(runs, row.name).is_some() {
-            page += &format!("- `{}`: {}.\n", row.name, row.load);
+        if let Some(name) = names::of_load(row.name)
+            && find_outcome(runs, row.name).is_some()
+        {
+            page += &format!("- **{name}** (`{}`): {}.\n", row.name, row.load);
         }
     }
     page
 }
 
-/// Returns the sections that say where Stentor is worse and where it is better.
+/// Returns the sections that say where Stentor is worse, where the servers tie, and where it is better.
 fn comparison_sections(lines: &[Line<'_>]) -> String {
     let mut text = String::from("\n## Where Stentor is worse\n\n");
     let worse = worst_first(lines)
         .into_iter()
         .filter(|line| line.is_stentor_worse());
     text += &table(worse);
+
+    text += &format!(
+        "\n## Ties\n\nTwo runs can differ by {:.0} %, so a smaller difference counts as a tie, whichever server is ahead.\n\n",
+        NOISE * 100.0
+    );
+    let ties = worst_first(lines)
+        .into_iter()
+        .filter(|line| line.verdict() == Some(Verdict::Tie));
+    text += &table_of_ties(ties);
 
     text += "\n## Where Stentor is better\n";
     for (title, kinds) in [
@@ -476,9 +513,9 @@ fn comparison_sections(lines: &[Line<'_>]) -> String {
             &[Median, Mean, P99, Rate, Time, Pause],
         ),
     ] {
-        let better = lines.iter().filter(|line| {
-            kinds.contains(&line.kind) && line.ratio().is_some() && !line.is_stentor_worse()
-        });
+        let better = lines
+            .iter()
+            .filter(|line| kinds.contains(&line.kind) && line.verdict() == Some(Verdict::Better));
         text += &format!("\n### {title}\n\n{}", table(better));
     }
     text
@@ -536,15 +573,41 @@ mod tests {
     use crate::origin::Origin;
     use crate::size::Size;
 
+    const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../..");
+
+    /// Returns a run of one row, from the name, the unit, Stentor's value and etcd's value of each figure.
+    fn run_of(row: &str, figures: &[(&str, Unit, f64, f64)]) -> [(&'static str, SuiteRun); 1] {
+        let mut outcome = RowOutcome {
+            row: row.into(),
+            ..RowOutcome::default()
+        };
+        for &(name, unit, ours, theirs) in figures {
+            outcome.server.push(name, unit, ours);
+            outcome.peer.push(name, unit, theirs);
+        }
+        let run = SuiteRun {
+            origin: Origin::default(),
+            size: Size::Full,
+            outcomes: vec![outcome],
+        };
+        [("measure", run)]
+    }
+
     #[test]
     fn the_documents_show_the_saved_figures() {
-        let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.."));
+        let root = Path::new(ROOT);
         let runs = load(root).unwrap();
         for (path, text) in documents(root, &runs).unwrap() {
             stentor_harness::assert_current(&path, &text);
         }
 
-        assert_eq!(readme::charted_lines(&runs).len(), readme::CHARTED.len());
+        let charted = readme::charted_lines(&runs);
+        assert_eq!(charted.len(), readme::CHARTED.len());
+        assert!(
+            charted.last().unwrap().is_stentor_worse(),
+            "the README says that the chart ends with a loss"
+        );
+        assert!(readme::flood(&runs).is_some());
 
         for (command, run) in &runs {
             let (suite, _, file) = SUITES.iter().find(|suite| suite.1 == *command).unwrap();
@@ -555,6 +618,78 @@ mod tests {
                 is_complete && run.size == Size::Full,
                 "{file} must come from a whole run of `{command}`"
             );
+        }
+    }
+
+    /// The next measurement can make any of them the worst of its row.
+    #[test]
+    fn every_saved_figure_has_a_plain_label() {
+        let runs = load(Path::new(ROOT)).unwrap();
+        for row in ROWS {
+            let Some(outcome) = find_outcome(&runs, row.name) else {
+                continue;
+            };
+            for Line { label, .. } in saved_lines(row.name, outcome) {
+                let words = label.replace("puts/s", "");
+                let has_code = ["`", "/", "RSS", "p50", "CPUs"]
+                    .iter()
+                    .any(|code| words.contains(code));
+                assert!(!has_code, "{label}");
+            }
+        }
+    }
+
+    #[test]
+    fn differences_within_the_noise_are_ties_on_both_sides() {
+        let page = page_part(&run_of(
+            "put-1",
+            &[
+                ("server CPU per put", Unit::Micros, 14.0, 10.0),
+                ("put p50", Unit::Micros, 12.0, 10.0),
+                ("puts per second", Unit::PerSecond, 10.0, 11.0),
+                ("put p99", Unit::Micros, 10.0, 12.0),
+                ("server RSS", Unit::Bytes, 10.0, 14.0),
+            ],
+        ));
+
+        let order = [
+            "## Where Stentor is worse",
+            ": CPU | 14 µs | 10 µs | 1.4 times as much CPU |\n",
+            "## Ties",
+            ": median latency | 12 µs | 10 µs |\n",
+            ": rate | 10/s | 11/s |\n",
+            ": p99 latency | 10 µs | 12 µs |\n",
+            "## Where Stentor is better",
+            ": memory | 10 B | 14 B | 1.4 times less memory |\n",
+        ];
+        assert!(order.map(|text| page.find(text).expect(text)).is_sorted());
+        assert_eq!(page.matches("| Put, one client: ").count(), 5, "{page}");
+    }
+
+    #[test]
+    fn the_readme_gives_the_latency_of_events_at_full_load_and_at_equal_rates() {
+        let readme = readme::part(&run_of(
+            "fanout-connections",
+            &[
+                ("puts per second", Unit::PerSecond, 90.0, 20.0),
+                ("event p99, at full load", Unit::Micros, 80.0, 30.0),
+                (
+                    "puts per second, at equal rates",
+                    Unit::PerSecond,
+                    10.0,
+                    10.0,
+                ),
+                ("event p99", Unit::Micros, 40.0, 50.0),
+            ],
+        ));
+
+        let readme = readme.replace('\n', " ");
+        for text in [
+            "Stentor takes 90 writes a second, and etcd 20.",
+            "within 80 µs with Stentor, and within 30 µs with etcd.",
+            "both get 10 writes a second, those times are 40 µs with Stentor and 50 µs with etcd.",
+        ] {
+            assert!(readme.contains(text), "{readme}");
         }
     }
 
@@ -580,10 +715,7 @@ mod tests {
 
         let page = page_part(&[("measure", run)]);
         assert!(page.contains(": sessions lost | 1 | 0 |\n"), "{page}");
-        assert!(
-            page.contains("| 5.0 µs | 5.0 µs | about the same |"),
-            "{page}"
-        );
+        assert!(page.contains("| 5.0 µs | 5.0 µs |\n"), "{page}");
     }
 
     #[test]
@@ -638,12 +770,12 @@ mod tests {
         let runs = [("measure", run)];
 
         let page = page_part(&runs);
-        let worst = "put p99, at full load | 7.0 µs | 1.0 µs | etcd is 7.0 times as fast |\n";
+        let worst = "| Put, one client: p99 latency of puts, at full load | 7.0 µs | 1.0 µs | etcd is 7.0 times as fast |\n";
         assert!(page.contains(worst), "{page}");
 
         // The README compares only figures that were measured under equal loads.
         let readme = readme::part(&runs);
-        assert!(readme.contains("3.0 µs against etcd's 1.0 µs"), "{readme}");
+        assert!(readme.contains("3.0 times as much time"), "{readme}");
     }
 
     #[test]

@@ -2,17 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::FigureKind::{self, Cpu, Median, Memory, P99};
-use super::{Line, PAGE, Runs, SpreadDisplay, chart, chosen_lines, find_outcome, saved_lines};
-use crate::rows::{ROWS, Row};
+use super::FigureKind::{self, Cpu, Mean, Median, Memory, P99};
+use super::{Line, PAGE, Runs, chart, find_outcome, saved_lines};
+use crate::figures::{AT_EQUAL_RATES, AT_FULL_LOAD, Figure, Unit};
+use crate::rows::ROWS;
 
 pub(super) const PATH: &str = "README.md";
 
-/// Ends the name of a latency or a size that was measured while the faster server got more work.
-const UNEQUAL_LOAD: &str = "at full load";
-
 /// The bars of the chart: a label, a row, and a figure with its kind. Less is better in all of them, and latencies are
-/// those at equal rates.
+/// those at equal rates. The last one is a loss.
 #[rustfmt::skip]
 pub(super) const CHARTED: &[(&str, &str, FigureKind, &str)] = &[
     ("CPU for Kubernetes with 1,000 nodes", "kwok", Cpu, "server CPUs"),
@@ -24,6 +22,7 @@ pub(super) const CHARTED: &[(&str, &str, FigureKind, &str)] = &[
     ("Memory for 200,000 watchers", "watchers", Memory, "server RSS"),
     ("Time from put to event, cloud disk (median)", "cloud", Median, "event p50"),
     ("Time of a put, with 100 writers (p99)", "put-100", P99, "put p99"),
+    ("Time to renew a lease, members 20 ms apart", "leases", Mean, "mean latency, burst/leases"),
 ];
 
 /// Returns those lines of [`CHARTED`] that were measured.
@@ -53,47 +52,57 @@ pub(super) fn part(runs: &Runs) -> String {
         .collect();
     let mut text = format!("![{}]({})\n\n", results.join(" "), chart::PATH);
 
-    if let Some(loss) = greatest_loss(runs) {
-        let [ours, theirs] = loss.values(SpreadDisplay::Hidden);
-        text += &format!(
-            "Stentor also [loses under some loads]({PAGE}#where-stentor-is-worse). When both servers get the same work, its\n\
-             worst result is \"{}\", which is {ours} against etcd's {theirs}.\n\n",
-            loss.label
-        );
-    }
+    text.extend(losses(runs));
+    text.extend(flood(runs));
     text + &origins(runs)
+}
+
+/// Says that Stentor also loses, and by how much at most.
+fn losses(runs: &Runs) -> Option<String> {
+    let loss = greatest_loss(runs)?;
+    let factor = Unit::Ratio.round(loss.ratio()?, None);
+    let resource = match loss.kind {
+        Cpu => "CPU time",
+        Memory => "memory",
+        _ => "time",
+    };
+    Some(format!(
+        "Stentor also [loses under some loads]({PAGE}#where-stentor-is-worse), such as the last one in the chart.\n\
+         In the worst case in which both servers got the same work, it needed {factor} times as much {resource} as etcd.\n\n"
+    ))
 }
 
 /// Returns Stentor's worst figure among all that were measured under equal loads, whether or not anyone chose it.
 fn greatest_loss(runs: &Runs) -> Option<Line<'_>> {
-    let mut lines = Vec::new();
-    for row in ROWS {
-        if let Some(outcome) = find_outcome(runs, row.name) {
-            lines.extend(saved_lines(row.name, outcome).map(|line| with_plain_label(line, row)));
-        }
-    }
-    // Of equal figures the last one wins, and these have the better labels.
-    lines.extend(chosen_lines(runs));
-
-    lines
-        .into_iter()
-        .filter(|line| line.is_stentor_worse() && line.kind != FigureKind::Failures)
-        .filter(had_equal_loads)
+    ROWS.iter()
+        .filter_map(|row| Some(saved_lines(row.name, find_outcome(runs, row.name)?)))
+        .flatten()
+        .filter(|line| line.is_stentor_worse() && had_equal_loads(line))
         .max_by(Line::compare_ratios)
 }
 
 /// Returns whether both servers got the same work. If their rates differ, they did not.
 fn had_equal_loads(line: &Line<'_>) -> bool {
     line.kind != FigureKind::Rate
-        && line.figures[0].is_some_and(|ours| !ours.name.ends_with(UNEQUAL_LOAD))
+        && line.figures[0].is_some_and(|ours| !ours.name.ends_with(AT_FULL_LOAD))
 }
 
-/// Replaces the name of the row by its description, since the README doesn't list the rows.
-fn with_plain_label<'a>(line: Line<'a>, row: &Row) -> Line<'a> {
-    Line {
-        label: line.label.replace(&format!("`{}`", row.name), row.load),
-        ..line
-    }
+/// Says how late events are when a writer floods many streams, both at full load and at equal rates.
+pub(super) fn flood(runs: &Runs) -> Option<String> {
+    let outcome = find_outcome(runs, "fanout-connections")?;
+    let both = |name: &str| Some([outcome.server.find(name)?, outcome.peer.find(name)?]);
+    let rate = |figure: &Figure| Unit::Count.round(figure.value, None);
+    let time = |figure: &Figure| figure.unit.round(figure.value, None);
+
+    let [our_rate, their_rate] = both("puts per second")?.map(rate);
+    let [ours, theirs] = both(&format!("event p99{AT_FULL_LOAD}"))?.map(time);
+    let [_, equal_rate] = both(&format!("puts per second{AT_EQUAL_RATES}"))?.map(rate);
+    let [ours_equal, theirs_equal] = both("event p99")?.map(time);
+    Some(format!(
+        "At full load, the faster server gets more work. When one writer goes as fast as it can and 1,000 streams watch its key,\n\
+         Stentor takes {our_rate} writes a second, and etcd {their_rate}. Then 99 % of the events arrive within {ours} with Stentor, and within {theirs}\n\
+         with etcd. When both get {equal_rate} writes a second, those times are {ours_equal} with Stentor and {theirs_equal} with etcd.\n\n"
+    ))
 }
 
 /// Says when, where and against what the figures were measured.
