@@ -169,6 +169,36 @@ fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
     }
 }
 
+/// After a power failure, the end marker may be outdated. Then only the last frame shows that the others were synced.
+#[test]
+fn zeroed_sectors_before_the_last_frame_are_detected_without_an_end_marker() {
+    let mut refused = 0;
+    for seed in 1..=30 {
+        let (disk, whole) = log(seed, Durability::Synced);
+        let opened = open(&disk.copy()).unwrap();
+        let (last_frame, _) = opened.lock().index.find(whole.last().index).unwrap();
+        let name = segment_name(last_frame.segment);
+        assert!(disk.delete(END_MARKER));
+
+        let sector = SECTOR as u64;
+        for at in (0..last_frame.offset / sector).map(|number| number * sector) {
+            let what = format!("zeroing {name} at {at} with seed {seed}");
+            let zero = |disk: &FaultyDisk| disk.zero(&name, at..at + sector);
+            refused += u64::from(is_refused(&disk, &whole, &what, zero));
+        }
+    }
+    assert!(refused > 30, "{refused}");
+}
+
+#[test]
+fn a_later_segment_is_not_taken_for_an_unfinished_one() {
+    let (disk, ..) = three_segments(OPTIONS);
+    disk.put(&segment_name(2), disk.contents(&segment_name(3)).unwrap());
+    assert!(disk.delete(&segment_name(3)) && disk.delete(END_MARKER));
+
+    assert_eq!(open(&disk).unwrap_err(), segment_name(2));
+}
+
 #[test]
 fn frames_know_the_length_of_their_file() {
     let (disk, log, _) = three_segments(LogOptions {

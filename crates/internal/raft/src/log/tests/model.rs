@@ -9,6 +9,8 @@ use std::sync::Arc;
 use stentor_harness::disk::FaultyDisk;
 use stentor_harness::settings;
 
+use super::super::files::{self, Name};
+use super::super::format::{self, FIRST_FRAME, SegmentHeader};
 use super::super::{
     Durability, Log, LogDisk, LogError, LogOptions, LogPosition, SystemDisk, memory,
 };
@@ -18,7 +20,7 @@ use super::{Change, ChangeGenerator, Content};
 const ENOUGH_CASES: u64 = 100;
 
 /// Situations to reach.
-const REACHED: [&str; 26] = [
+const REACHED: [&str; 29] = [
     "append",
     "overwrite",
     "hard state",
@@ -45,6 +47,9 @@ const REACHED: [&str; 26] = [
     "second crash",
     "several segments",
     "segment recycled",
+    "newest segment without a header",
+    "newest segment with the header of a recycled one",
+    "newest segment without a frame",
 ];
 
 struct Run {
@@ -133,6 +138,7 @@ impl Run {
 
     /// Opens the log and checks that its content is one of the possible states.
     fn open(&mut self) -> Log {
+        self.look_at_newest_segment();
         let log = Log::open(self.root.clone(), self.options);
         let log = log
             .unwrap_or_else(|e| panic!("does not open: {e}"))
@@ -261,6 +267,7 @@ impl Run {
             12..24 => self.read(log),
             24..28 if self.disk.is_some() => return self.failing_change(log),
             28..32 if self.disk.is_some() => return self.full_disk(log),
+            32..38 if self.disk.is_some() => return self.failing_new_segment(log),
             _ => {
                 let (name, change) = self.chance.change(&self.now().clone());
                 self.reach(name);
@@ -297,9 +304,23 @@ impl Run {
 
     /// Performs a change during which the disk may fail.
     fn failing_change(&mut self, log: &mut Log) -> bool {
+        let (_, change) = self.chance.change(&self.now().clone());
+        self.make_with_failure(log, change, 2)
+    }
+
+    /// Appends an entry that needs a new segment. The disk may fail at any step of starting that segment.
+    fn failing_new_segment(&mut self, log: &mut Log) -> bool {
+        let mut entries = self.chance.entries(self.now().last().index + 1);
+        let room = self.options.segment_bytes.saturating_sub(log.end);
+        entries[0].data = vec![1; room as usize].into();
+        self.make_with_failure(log, Change::Append(None, entries), 4)
+    }
+
+    /// Performs a change, and lets one of the next `operations` writes or syncs fail.
+    fn make_with_failure(&mut self, log: &mut Log, change: Change, operations: u64) -> bool {
         let disk = self.disk.clone().unwrap();
         let write = self.chance.one_in(2);
-        let after = self.chance.below(2);
+        let after = self.chance.below(operations);
         let kind = if self.chance.one_in(3) {
             io::ErrorKind::StorageFull
         } else {
@@ -311,7 +332,6 @@ impl Run {
             disk.fail_sync(after, io::ErrorKind::Other);
         }
 
-        let (_, change) = self.chance.change(&self.now().clone());
         let durability = self.durability();
         let result = change.make(log, durability);
         let happened = disk.clear_faults() == 0;
@@ -411,6 +431,28 @@ impl Run {
         }
     }
 
+    /// Counts the ways in which the start of a segment was interrupted.
+    fn look_at_newest_segment(&mut self) {
+        let Some(disk) = &self.disk else { return };
+        let segments = files::list(disk).unwrap().into_iter();
+        let newest = segments.filter_map(|(name, kind)| match kind {
+            Name::Segment(number) => Some((number, name)),
+            Name::Spare => None,
+        });
+        let (number, name) = newest.max().expect("the log is gone");
+
+        let bytes = disk.contents(&name).unwrap();
+        let Ok(header) = SegmentHeader::decode(&bytes) else {
+            return self.reach("newest segment without a header");
+        };
+        if header.number < number {
+            self.reach("newest segment with the header of a recycled one");
+        } else if format::decode_frame(&bytes[FIRST_FRAME..], FIRST_FRAME, header.mark()).is_none()
+        {
+            self.reach("newest segment without a frame");
+        }
+    }
+
     fn all(mut self) -> BTreeMap<&'static str, u64> {
         let mut log = self.create();
         for _ in 0..1 + self.chance.below(8) {
@@ -422,7 +464,7 @@ impl Run {
 
 #[test]
 fn faulty_disk_agrees_with_the_model() {
-    let cases = settings::count("STENTOR_CASES", 300);
+    let cases = settings::count("STENTOR_CASES", 600);
     let first = settings::seed(1);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in first..first + cases {
