@@ -1,4 +1,4 @@
-//! Counts allocations per event: delivering an event to a further watcher must not allocate.
+//! Counts allocations: delivering an event to a further watcher must not allocate, and a hub must know its memory.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use stentor_mvcc::Store;
 use stentor_mvcc::engine::memory::MemoryEngine;
-use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use stentor_watch::engine::{FillOutcome, Hub, Outbox, StreamOptions, WatchStream};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
+use stentor_watch::engine::{FillOutcome, Hub, HubOptions, Outbox, StreamOptions, WatchStream};
 
 const WATCHERS: usize = 1_000;
 
@@ -69,6 +69,82 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
     let info = allocation_counter::measure(|| deliver(&mut stream, &mut outbox));
     assert_eq!(outbox.responses - before, watchers);
     info.count_total
+}
+
+/// The limits of the caches mean nothing for memory that isn't counted.
+#[test]
+fn the_hub_counts_what_catching_up_leaves_in_memory() {
+    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
+    let put = |key: String, value_bytes| {
+        let put = PutRequest {
+            key: key.into(),
+            value: vec![0; value_bytes].into(),
+            ..Default::default()
+        };
+        store.put(put).unwrap();
+    };
+
+    for _ in 0..1_000 {
+        put("busy".into(), 10);
+    }
+    for n in 0..4_000 {
+        put(format!("many/{n}/{}", "-".repeat(200)), 0);
+    }
+    let delete = DeleteRangeRequest {
+        key: "many/".into(),
+        range_end: "many0".into(),
+        ..Default::default()
+    };
+    store.delete_range(delete).unwrap();
+    let deletion = store.view().revision().get();
+
+    let watch = |key: &str, range_end: &str, start_revision| WatchCreateRequest {
+        key: key.to_owned().into(),
+        range_end: range_end.to_owned().into(),
+        start_revision,
+        ..Default::default()
+    };
+    let long_range = WatchCreateRequest {
+        prev_kv: true,
+        ..watch("busy", &format!("c{}", "-".repeat(50_000)), 1_000)
+    };
+    let previous_pairs = WatchCreateRequest {
+        prev_kv: true,
+        ..watch("many/1", "many/2", deletion)
+    };
+    for (what, request) in [
+        ("a scan", watch("a", "z", 1)),
+        ("a lookup", watch("busy", "", 1)),
+        ("a long range", long_range),
+        ("previous pairs", previous_pairs),
+        ("an outline", watch("many/", "many0", deletion)),
+    ] {
+        let options = HubOptions {
+            cache_bytes: 512 << 10,
+            chunk_bytes: 256 << 10,
+            ..HubOptions::default()
+        };
+        let hub = Hub::new(&store, options);
+        let catch_up = |request| {
+            let mut stream = WatchStream::open(&hub, StreamOptions::default());
+            stream.create(request);
+            deliver(&mut stream, &mut CountingOutbox::default());
+        };
+
+        // The tables of the hub stay allocated after the first stream.
+        catch_up(WatchCreateRequest {
+            start_revision: 0,
+            ..request.clone()
+        });
+        let info = allocation_counter::measure(|| catch_up(request.clone()));
+
+        let allocated = info.bytes_current as u64;
+        let counted = hub.held_bytes();
+        assert!(
+            counted > 0 && allocated <= 2 * counted,
+            "{what} leaves {allocated} bytes allocated, but {counted} are counted"
+        );
+    }
 }
 
 fn deliver(stream: &mut WatchStream, outbox: &mut CountingOutbox) {

@@ -709,8 +709,10 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::task::{Context, Waker};
 
+    use stentor_mvcc::Options;
+    use stentor_mvcc::engine::memory::MemoryEngine;
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::WatchCreateRequest;
+    use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 
     use super::*;
     use crate::engine::{StreamOptions, WatchStream};
@@ -854,6 +856,46 @@ mod tests {
                     assert_eq!(stream.sent().events, events);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn a_large_delete_of_other_keys_concerns_a_stream_only_if_more_may_have_changed() {
+        for (breaks_history, is_filter_damaged) in [(false, false), (true, false), (false, true)] {
+            let mut options = Options::default();
+            options.tombstone_bytes = 0;
+            let store = Arc::new(Store::open(MemoryEngine::default(), options).unwrap());
+            put_key(&store, "deleted", 0);
+
+            let hub = Hub::new(&store, HubOptions::default());
+            let mut stream = WatchStream::open(&hub, StreamOptions::default());
+            create_confirmed(&mut stream, watch_of("k", ""));
+            if is_filter_damaged {
+                let unknown = Span::of(&KeyInterval::key("unknown"));
+                let remove = || hub.filter.remove(StreamId(0), &unknown);
+                let _ = catch_unwind(AssertUnwindSafe(remove));
+            }
+
+            let delete = DeleteRangeRequest {
+                key: "d".into(),
+                range_end: "e".into(),
+                ..Default::default()
+            };
+            let after_delete = hub.revision().next().next();
+            let committed = store.write(|group| {
+                group.delete_range(&delete)?;
+                if breaks_history {
+                    group.break_history(after_delete);
+                }
+                Ok(())
+            });
+            committed.unwrap();
+
+            let first_notified = hub.streams.read()[0].inbox.first(hub.revision());
+            assert_eq!(
+                first_notified.is_some(),
+                breaks_history || is_filter_damaged
+            );
         }
     }
 

@@ -218,6 +218,25 @@ fn streams_that_ask_at_the_same_moment_share_one_read() {
 }
 
 #[test]
+fn reads_that_were_requested_together_find_the_chunk_of_the_first() {
+    for (request, count) in [(range("a", "z"), 5_000), (key("task/1-other"), 50)] {
+        let mut run = Run::plain();
+        write_unrelated(&mut run);
+        run.reopen();
+
+        for requested_reads in 1..=8 {
+            let client = connect(&mut run, from(1, request.clone()));
+            while run.reached.reads < requested_reads {
+                assert!(run.step(client));
+            }
+        }
+
+        let read = changes_read(&mut run);
+        assert_eq!(read.looked_up + read.scanned, count);
+    }
+}
+
+#[test]
 fn long_lookups_continue_from_chunk_to_chunk() {
     let mut run = Run::new(
         HubOptions {

@@ -5,6 +5,7 @@
 // The test harness.
 mod connection;
 mod model;
+mod origin;
 mod requests;
 mod run;
 

@@ -1,4 +1,4 @@
-//! Random runs of writers, all kinds of watchers, slow readers, compaction and restarts.
+//! Random runs of writers, all kinds of watchers, slow readers, compaction, restarts and copied stores.
 //!
 //! `STENTOR_CASES` sets the number of runs, `STENTOR_SEED` the first seed.
 
@@ -9,10 +9,11 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_watch::engine::{HubOptions, StreamOptions};
 
 use crate::model::Write;
+use crate::origin::Origin;
 use crate::run::{Keeps, Reached, Run};
 
 /// Default number of runs. Fewer may miss a situation.
-const CASES: u64 = 600;
+const CASES: u64 = 700;
 const KEYS: [&str; 8] = ["a", "a/1", "a/2", "b", "b/1", "c", "d", "z"];
 const ENDS: [&str; 6] = ["", "", "\0", "a0", "b0", "d"];
 
@@ -72,6 +73,9 @@ fn one(seed: u64) -> Run {
         commit_tombstone_bytes: pick(random, &[0, 300, usize::MAX, usize::MAX]),
     };
     let mut run = Run::keeping(keeps, options, stream_options);
+    if seed.is_multiple_of(7) {
+        run.copy(Origin::new(scale * pick(random, &[1, 1 << 20])));
+    }
 
     // Four streams of a range share a broadcast.
     let clients = pick(random, &[1, 1, 2, 2, 3, 5]);
@@ -297,6 +301,7 @@ impl Reached {
         self.broken += other.broken;
         self.replaced += other.replaced;
         self.woken += other.woken;
+        self.remote += other.remote;
         self.large_responses += other.large_responses;
     }
 
@@ -347,6 +352,7 @@ impl Reached {
             ("unsynced watchers", self.unsynced),
             ("victims", self.victims),
             ("pieces of responses", self.pieces),
+            ("compacted events that a copy has sent", self.remote),
             ("streams that were woken", self.woken),
             (
                 "responses that were encoded in pieces",

@@ -1,6 +1,7 @@
 //! Test harness: a store, its hub, and clients with watch streams, driven step by step.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
@@ -12,16 +13,21 @@ use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::history::{Archive, ArchiveStep, Archived, MemoryDisk, Retention};
 use stentor_mvcc::internal::ResponseGuard;
-use stentor_mvcc::{Options, Store};
+use stentor_mvcc::{Options, Responses, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use stentor_proto::mvccpb::KeyValue;
 use stentor_watch::engine::{
     FillOutcome, HistoryRead, Hub, HubOptions, StreamOptions, WatchStream,
 };
 
 use crate::connection::Connection;
 use crate::model::{self, Write, txn_of};
+use crate::origin::Origin;
+
+/// The time of every commit, in milliseconds since the Unix epoch.
+const COMMIT_TIME: u64 = 1_000;
 
 /// Counts which situations a run has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +61,7 @@ pub(crate) struct Reached {
     pub(crate) broken: usize,
     pub(crate) replaced: usize,
     pub(crate) woken: usize,
+    pub(crate) remote: usize,
     pub(crate) large_responses: usize,
 }
 
@@ -69,6 +76,8 @@ pub(crate) struct Run {
     keeps: Keeps,
     disk: Disk,
     archive: Option<Arc<Archive>>,
+    /// Set if the store is a copy.
+    origin: Option<Arc<Origin>>,
     pub(crate) archive_disk: MemoryDisk,
     /// The last break in history.
     oldest_known_revision: i64,
@@ -122,19 +131,25 @@ impl Client {
         &mut self.stream
     }
 
-    /// Returns whether a periodic progress notification may have been waiting for a watcher's start revision. Nothing
-    /// wakes a stream for that, since the next tick does.
-    fn may_have_late_notification(&self) -> bool {
-        self.ledger.live().any(|(_, seen)| {
-            seen.request.progress_notify && seen.events.is_empty() && seen.noted < seen.start()
-        })
+    /// Returns whether a response, or the beginning of one, may be a periodic progress notification. Such a notification
+    /// waits for its watcher's start revision without a wake-up, since the next tick brings one.
+    fn may_be_periodic(&self, response: Option<&WatchResponse>) -> bool {
+        let mut subscribers = self
+            .ledger
+            .live()
+            .filter(|(_, seen)| seen.request.progress_notify);
+        match response {
+            None => self.connection.has_moved() && subscribers.next().is_some(),
+            Some(response) if !response.events.is_empty() || response.canceled => false,
+            Some(response) => subscribers.any(|(id, _)| id == response.watch_id),
+        }
     }
 
     /// Waits for the idle stream, unless it has something to do already.
     fn fall_asleep(&mut self) {
         let sleep = Arc::new(Sleep::default());
         let waker = Waker::from(sleep.clone());
-        let changed = self.stream.poll_changed(&mut Context::from_waker(&waker));
+        let changed = pin!(self.stream.changed()).poll(&mut Context::from_waker(&waker));
         self.sleep = changed.is_pending().then_some(sleep);
     }
 }
@@ -171,6 +186,7 @@ impl Run {
             keeps,
             disk,
             archive: None,
+            origin: None,
             archive_disk: MemoryDisk::default(),
             oldest_known_revision: 2,
         };
@@ -178,6 +194,13 @@ impl Run {
         run.start_hub();
         run.step_archive();
         run
+    }
+
+    /// Makes the store a copy, whose streams can get every event from its origin. Call this before anything else.
+    pub(crate) fn copy(&mut self, origin: Origin) {
+        let origin = Arc::new(origin);
+        self.stream_options.source = Some(origin.clone());
+        self.origin = Some(origin);
     }
 
     fn start_hub(&mut self) {
@@ -249,7 +272,7 @@ impl Run {
 
     pub(crate) fn write(&mut self, writes: &[Write]) {
         let response = self.store.txn(txn_of(writes)).unwrap();
-        model::apply(&mut self.log, writes);
+        self.record(writes);
         assert_eq!(
             response.header.unwrap().revision,
             self.log.revision,
@@ -261,6 +284,7 @@ impl Run {
     pub(crate) fn write_group(&mut self, group: &[Vec<Write>]) {
         let responding = ResponseGuard::new(&self.store);
         let committed = self.store.write(|commit| {
+            commit.begin(COMMIT_TIME, Responses::Awaited);
             for writes in group {
                 commit.txn(&txn_of(writes))?;
             }
@@ -270,13 +294,21 @@ impl Run {
         drop(responding);
 
         for writes in group {
-            model::apply(&mut self.log, writes);
+            self.record(writes);
         }
         assert_eq!(
             self.store.view().revision().get(),
             self.log.revision,
             "the model is wrong: {group:?}"
         );
+    }
+
+    /// Passes a transaction on to the model, and to the origin.
+    fn record(&mut self, writes: &[Write]) {
+        model::apply(&mut self.log, writes);
+        if let Some(origin) = &self.origin {
+            origin.write(writes);
+        }
     }
 
     pub(crate) fn put(&mut self, key: &str, value: &str) {
@@ -338,7 +370,7 @@ impl Run {
         let got = response.is_some() || this.connection.has_moved();
         let has_worked = got || matches!(next, FillOutcome::Read(_));
         assert!(
-            !has_worked || was_woken != Some(false) || this.may_have_late_notification(),
+            !has_worked || was_woken != Some(false) || this.may_be_periodic(response.as_ref()),
             "the stream was not woken for {response:?}"
         );
 
@@ -412,7 +444,18 @@ impl Run {
     }
 
     fn receive(&mut self, client: usize, response: &WatchResponse) {
-        self.check_break(client, response);
+        if self.origin.is_some() {
+            assert!(
+                response.compact_revision == 0 && response.gap() == GapPart::None,
+                "the origin has the events that {response:?} leaves out"
+            );
+            let is_compacted = |pair: &KeyValue| pair.mod_revision < self.log.compacted();
+            let mut pairs = response.events.iter().filter_map(|event| event.kv.as_ref());
+            self.reached.remote += usize::from(pairs.any(is_compacted));
+        } else {
+            self.check_break(client, response);
+        }
+
         let ledger = &mut self.clients[client].ledger;
         let reached = &mut self.reached;
         ledger.took(response).unwrap();
@@ -592,13 +635,27 @@ impl Run {
         let there: usize = self.clients.iter().map(|c| c.stream.len()).sum();
         assert_eq!(gauges.watchers(), there as u64);
         assert_eq!(gauges.streams, self.clients.len() as u64);
+
+        let ids: BTreeSet<_> = self.clients.iter().map(|c| c.stream.id()).collect();
+        assert_eq!(ids.len(), self.clients.len());
+        for stream in self.hub.streams() {
+            let since = stream.report().behind_since_unix_ms;
+            assert!(since.is_none_or(|time| time == COMMIT_TIME), "{since:?}");
+        }
     }
 
     /// Checks every guarantee for every watcher. `settled`: every stream was read to its end.
     pub(crate) fn check(&self, settled: bool) -> Result<(), String> {
-        self.clients
-            .iter()
-            .try_for_each(|client| client.ledger.check(&self.log, settled))
+        for client in &self.clients {
+            client.ledger.check(&self.log, settled)?;
+
+            let mut live = client.ledger.live();
+            let needs_ticks = settled && live.any(|(_, seen)| seen.request.progress_notify);
+            if needs_ticks && !client.stream.wants_ticks() {
+                return Err("a watcher with `progress_notify` gets no ticks".into());
+            }
+        }
+        Ok(())
     }
 }
 
@@ -613,6 +670,7 @@ pub(crate) fn open(disk: &Disk) -> Arc<Store> {
 fn open_keeping(disk: &Disk, keeps: Keeps) -> Arc<Store> {
     let mut options = Options::default();
     options.kept_tombstone_bytes = keeps.tombstone_bytes;
+    options.wall_clock = || COMMIT_TIME;
     options.tombstone_bytes = keeps.commit_tombstone_bytes;
     Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())
 }
