@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchControl, WatchItem};
 use stentor_conventions::bug;
+use stentor_mvcc::check::is_possible_change;
 use stentor_node::{Halt, ProposeError};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::storagepb::Relayed;
@@ -59,6 +60,12 @@ pub enum CopyError {
     /// The source sent a change that this version doesn't know.
     #[error("the source sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
+    /// The source sent a change that no store can have made.
+    #[error(
+        "the source sends a change at revision {0} without a key, or with an impossible version or create revision: \
+         check that the source is etcd or Stentor, and that its data is intact"
+    )]
+    ImpossibleChange(i64),
     /// The temporary file of the first copy can't be written or read.
     #[error(
         "can't use a temporary file in --data-dir, which needs room for twice the source's data: {0}"
@@ -405,6 +412,15 @@ pub(crate) fn entry_up_to_last_event(events: Vec<Event>) -> Relayed {
 
 /// Applies changes to the local store. Retries if the outcome is unknown, since applying them twice is harmless.
 pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
+    // Once it is in the log, such a change would halt the member at every start.
+    if let Some(event) = changes
+        .events
+        .iter()
+        .find(|event| !is_possible_change(event))
+    {
+        return Err(CopyError::ImpossibleChange(revision_of(event)));
+    }
+
     loop {
         let error = match relay.node().writes.apply_relayed(changes.clone()).await {
             Ok(_) => return Ok(()),

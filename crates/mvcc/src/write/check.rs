@@ -9,6 +9,8 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use stentor_proto::mvccpb::Event;
+use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
 use crate::work;
@@ -58,6 +60,16 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), EtcdError> {
     } else {
         Ok(())
     }
+}
+
+/// Returns whether some store can have made this change, so that it may be [copied](crate::Group::copy_changes).
+pub fn is_possible_change(change: &Event) -> bool {
+    let Some(pair) = &change.kv else {
+        return false;
+    };
+    let has_generation =
+        pair.version >= 1 && (0..=pair.mod_revision).contains(&pair.create_revision);
+    !pair.key.is_empty() && (change.r#type() == EventType::Delete || has_generation)
 }
 
 /// Maximum nesting depth of transactions. Protobuf decoders limit the depth of messages (prost to 100), and every

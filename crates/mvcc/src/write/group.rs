@@ -26,7 +26,7 @@ use crate::read::state::PublishedState;
 use crate::write::txn::{self, ChosenBranch, revision_header};
 use crate::{
     Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record,
-    View, meta, record, work,
+    View, check, meta, record, work,
 };
 
 /// Maximum size of a user's name in a record.
@@ -256,14 +256,19 @@ impl<E: Extension> Group<'_, E> {
     /// skipped, so repeating a call has no effect. Afterwards the store's revision is at least `newest`.
     ///
     /// # Errors
-    /// Returns [`Error::Bug`] if the changes are out of order or incomplete.
+    /// Returns [`Error::Bug`] if the changes are out of order, and [`Error::Inconsistent`] if one is
+    /// [impossible](check::is_possible_change).
     pub fn copy_changes(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
         let known_revision = self.revision;
         let mut last = ChangeId::from(known_revision);
         for change in changes {
             let pair = match &change.kv {
-                Some(pair) if !pair.key.is_empty() => pair,
-                _ => return Err(Error::bug("a copied change has no key")),
+                Some(pair) if check::is_possible_change(change) => pair,
+                _ => {
+                    return Err(Error::inconsistent(
+                        "a copied change lacks its key, or has an impossible version or create revision",
+                    ));
+                }
             };
 
             let revision = copied_revision(pair.mod_revision)?;

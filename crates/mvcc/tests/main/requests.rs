@@ -163,6 +163,36 @@ fn changes_that_are_copied_again_are_not_repeated() {
 }
 
 #[test]
+fn impossible_changes_are_not_copied() {
+    let store = with_keys(0);
+    for (key, create_revision, version) in [
+        ("k", 2, 0),
+        ("k", 2, -1),
+        ("k", 3, 1),
+        ("k", -1, 1),
+        ("", 2, 1),
+    ] {
+        let event = Event {
+            kv: Some(KeyValue {
+                key: key.into(),
+                create_revision,
+                mod_revision: 2,
+                version,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+
+        let copied = store.write(|group| group.copy_changes(&[event], revision(2)));
+        assert!(
+            matches!(copied, Err(stentor_mvcc::Error::Inconsistent { .. })),
+            "{key:?}, created at {create_revision}, version {version}: {copied:?}"
+        );
+        assert_eq!(store.view().revision(), revision(1));
+    }
+}
+
+#[test]
 fn comparing_leases_costs_more_than_comparing_revisions() {
     let view = with_keys(1).view();
     let [lease, revision] = [CompareTarget::Lease, CompareTarget::Mod].map(|target| {
