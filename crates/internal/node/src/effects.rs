@@ -64,6 +64,10 @@ impl Effect<'_> {
 pub(crate) trait EffectListener: Send + Sync {
     /// Reacts to an effect, which `store` already contains. All writes wait meanwhile, so this must not block.
     fn notify(&self, effect: Effect<'_>, store: &StateStore);
+
+    /// [Audits](stentor_conventions::invariants) what the listener has derived from `store`. Called after the last effect
+    /// of a group, since the store is ahead of the listener until then.
+    fn audit(&self, _store: &StateStore) {}
 }
 
 /// A listener that wakes tasks, which then read the store themselves.

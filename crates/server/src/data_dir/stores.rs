@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stentor_conventions::durable;
 use stentor_conventions::memory::MemorySizes;
+use stentor_conventions::{durable, invariant};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_node::Received;
@@ -319,6 +319,12 @@ impl Received for Stores {
         let Some(candidate) = self.roles.lock().candidate.clone() else {
             return Ok(());
         };
+
+        invariant!(
+            !self.roles.lock().damaged.contains(&candidate),
+            "the store {} is both adopted and moved aside",
+            candidate.display()
+        );
 
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
         aside::set_stores_aside(&self.data_dir, &self.path, &self.roles.lock().damaged)

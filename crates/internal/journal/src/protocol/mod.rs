@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use stentor_conventions::invariant;
 
 use self::outbox::Outbox;
 pub use self::peers::Peer;
@@ -358,9 +359,11 @@ impl Protocol {
 
     /// Continues after a snapshot that the caller has loaded. No exchange may be in flight.
     pub fn skip_to(&mut self, cursor: RowCursor) {
-        debug_assert!(
+        // The response would be compared with the wrong place.
+        invariant!(
             self.in_flight.is_none(),
-            "the response would be compared with the wrong place"
+            "rows are skipped while exchange {} is in flight",
+            self.sequence
         );
 
         // A batch in doubt may be among the skipped rows, so it must not be sent again.
@@ -494,6 +497,12 @@ impl Protocol {
 
     /// Begins an exchange. The other members receive `payload` as [`Peer::payload`].
     pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
+        // The batch of that exchange would be forgotten.
+        invariant!(
+            self.in_flight.is_none(),
+            "an exchange begins while exchange {} is in flight",
+            self.sequence
+        );
         self.tick(now);
 
         // This exchange must succeed within one election timeout, or contact counts as lost.
@@ -614,6 +623,11 @@ impl Protocol {
         if let Some(in_flight) = self.in_flight.take()
             && let Some(own_batch) = in_flight.batch
         {
+            invariant!(
+                self.in_doubt.is_none(),
+                "exchange {} has sent a batch while another one was in doubt",
+                self.sequence
+            );
             // The batch may have been appended, or still be on its way. Sending it again now could apply it twice.
             self.in_doubt = Some(InDoubt {
                 own_batch,

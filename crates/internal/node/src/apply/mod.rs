@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_conventions::bug;
+use stentor_conventions::{bug, invariant};
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
 use stentor_proto::storagepb::LogEntry;
@@ -69,6 +69,8 @@ pub(crate) struct Applier {
 #[derive(Default)]
 struct EntryGroup {
     entries: Vec<EncodedEntry>,
+    /// Number of entries, including the no-op entries that `entries` omits.
+    count: u64,
     last: LogPosition,
     bytes: usize,
     /// Membership change, which is always the last entry of its group.
@@ -85,6 +87,8 @@ struct EncodedEntry {
 /// An [`EntryGroup`] with decoded entries.
 pub(crate) struct PreparedGroup {
     entries: Vec<DecodedEntry>,
+    /// Index of the entry before the group.
+    after: u64,
     last: LogPosition,
     change: Option<MembershipChange>,
 }
@@ -316,6 +320,12 @@ impl Applier {
         position: LogPosition,
     ) -> Result<(), Halt> {
         failpoints::BEFORE_OPEN_SNAPSHOT.hit();
+        let applied = self.local.progress.applied();
+        invariant!(
+            position.index >= applied,
+            "a store at entry {} replaces one that has applied entry {applied}",
+            position.index
+        );
 
         // Adopt the store before applying anything to it. A restart recognizes an unadopted store only while its
         // position equals the start of the log.
@@ -341,6 +351,11 @@ impl Applier {
             .set(position.index as i64);
         self.local.progress.set_applied(position.index);
         Ok(())
+    }
+
+    /// Returns the last entry that the store has applied.
+    fn store_position(&self) -> LogPosition {
+        self.local.store.peek(|published| published.view.applied())
     }
 
     fn notify(&self, effect: Effect<'_>) {
@@ -382,6 +397,7 @@ impl Applier {
         }
         Ok(PreparedGroup {
             entries,
+            after: group.last.index - group.count,
             last: group.last,
             change: group.change,
         })
@@ -389,6 +405,13 @@ impl Applier {
 
     /// Applies a group and responds to its proposers. After a transient failure, the group is kept for a retry.
     fn apply(&mut self, mut group: PreparedGroup) -> Result<(), Halt> {
+        let stored = self.store_position().index;
+        invariant!(
+            stored == group.after,
+            "entries after {} are applied to a store that is at entry {stored}",
+            group.after
+        );
+
         let start = Instant::now();
         let store = &self.local.store;
         let applied = store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
@@ -418,10 +441,10 @@ impl Applier {
         change: Option<MembershipChange>,
         outcomes: Vec<(&mut DecodedEntry, ApplyOutcome)>,
     ) {
-        debug_assert_eq!(
-            self.local.view().applied(),
-            last,
-            "the store is at a different position than the group"
+        let stored = self.store_position();
+        invariant!(
+            stored == last,
+            "the store is at {stored:?} after a group that ends at {last:?}"
         );
 
         self.publish_effects(&outcomes, last);
@@ -456,6 +479,7 @@ impl Applier {
         let local = &self.local;
         let checksums = &self.integrity.checksums;
 
+        let mut has_effects = false;
         for (decoded, outcome) in outcomes {
             checksums.add(decoded.mark);
             let Ok(response) = outcome else { continue };
@@ -468,6 +492,13 @@ impl Applier {
                         .set_compacted_unix_ms(decoded.entry.time_unix_ms);
                 }
                 self.notify(effect);
+                has_effects = true;
+            }
+        }
+
+        if has_effects {
+            for listener in &self.listeners {
+                listener.audit(&local.store);
             }
         }
 
@@ -512,6 +543,7 @@ impl Applier {
 
 impl EntryGroup {
     fn add(&mut self, committed: CommittedEntry) -> Result<(), LogEntryError> {
+        self.count += 1;
         self.last = committed.position;
         let data = match committed.payload {
             Payload::NoOp => return Ok(()),

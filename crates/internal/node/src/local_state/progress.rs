@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use stentor_conventions::invariant;
 use tokio::sync::Notify;
 
 /// Wakes a task when a given entry is applied. Costs one comparison for each group of entries.
@@ -67,6 +68,11 @@ impl LogProgress {
     }
 
     pub(crate) fn set_committed(&self, index: u64) {
+        let previous = self.committed();
+        invariant!(
+            index >= previous,
+            "the commit index has fallen from {previous} to {index}"
+        );
         self.committed.store(index, Ordering::Relaxed);
     }
 
@@ -125,7 +131,12 @@ impl LogProgress {
     }
 
     pub(crate) fn remove_waiting(&self, bytes: usize) {
-        self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        // If the count wrapped around, the driver would never take entries again.
+        let waiting = self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        invariant!(
+            bytes <= waiting,
+            "the applier has taken {bytes} bytes of entries, but only {waiting} were waiting"
+        );
     }
 
     pub(crate) fn applied(&self) -> u64 {

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use stentor_conventions::invariant;
+
 use super::end_marker::{EndMarker, SyncedEnd};
 use super::files::{exhausted_or_io, segment_name};
 use super::format::{
@@ -450,6 +452,12 @@ impl Log {
             return;
         }
 
+        invariant!(
+            self.synced_sequence + 1 == self.next_sequence,
+            "segments are freed, but the frames from {} until {} are not synced",
+            self.synced_sequence + 1,
+            self.next_sequence
+        );
         self.files
             .retire_before(self.first_segment(), self.options.segment_bytes);
         self.publish_segments();

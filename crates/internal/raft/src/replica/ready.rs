@@ -8,10 +8,11 @@ use std::mem;
 
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use stentor_conventions::invariant;
 
 use super::write::{FinishedWrite, LogChanges, LogWrite};
 use super::{Outputs, Replica, ReplicaError, decode_committed, send};
-use crate::log::{HardState, Log, LogError, LogPosition};
+use crate::log::{HardState, Log, LogError, LogPosition, Unavailable};
 use crate::membership::Membership;
 use crate::{failpoints, storage};
 
@@ -166,7 +167,13 @@ impl Replica {
         }
 
         for entry in ready.entries().iter().map(storage::from_raft) {
-            if entry.position.index <= storage.last().index {
+            let index = entry.position.index;
+            if index <= storage.last().index {
+                let committed = self.writes.saved.commit.max(storage.applied.index);
+                invariant!(
+                    index > committed,
+                    "entry {index} is replaced, although entry {committed} is committed"
+                );
                 self.writes.supersede_current();
             }
             storage.append(entry.clone());
@@ -191,10 +198,33 @@ impl Replica {
             }
         }
 
+        // A held acknowledgement can't be checked in this way, since another leader may replace its entries meanwhile.
+        for message in messages
+            .iter()
+            .filter(|message| is_acknowledgement(message))
+        {
+            let written = self.log().last().index;
+            invariant!(
+                message.index <= written,
+                "entry {} is acknowledged, but the log on disk ends at {written}",
+                message.index
+            );
+        }
         self.send_now(messages, outputs);
     }
 
     fn send_now(&self, messages: Vec<Message>, outputs: &mut impl Outputs) {
+        let saved = self.writes.saved;
+        for message in &messages {
+            if let Some(candidate) = candidate_voted_for(message) {
+                invariant!(
+                    saved.term > message.term || saved.vote == candidate,
+                    "the vote for {candidate:x} in term {} is sent, but the disk has {saved:?}",
+                    message.term
+                );
+            }
+        }
+
         if self.is_leader() {
             failpoints::BEFORE_LEADER_SEND.hit();
         } else {
@@ -245,7 +275,19 @@ impl Replica {
         entries: Vec<Entry>,
         outputs: &mut impl Outputs,
     ) -> Result<(), ReplicaError> {
-        if !entries.is_empty() && !self.lacks_store() {
+        if let Some(last) = entries.last()
+            && !self.lacks_store()
+        {
+            // After a crash, the store must not be ahead of the log. The entries are purged already if they were held
+            // by the write that has reset the log to a snapshot.
+            let written = self.log().term(last.index);
+            invariant!(
+                written == Ok(last.term) || written == Err(Unavailable::Purged),
+                "entry {} of term {} is to be applied, but its term on disk is {written:?}",
+                last.index,
+                last.term
+            );
+
             let entries = entries.into_iter().map(decode_committed);
             outputs.commit(entries.collect::<Result<_, _>>()?);
         }
@@ -343,7 +385,21 @@ impl Replica {
         let Some(held) = self.writes.current.take() else {
             return Ok(());
         };
-        self.writes.saved = self.log().hard_state();
+        let saved = self.log().hard_state();
+        let previous = mem::replace(&mut self.writes.saved, saved);
+        invariant!(
+            may_follow(saved, previous),
+            "the log has gone back from {previous:?} to {saved:?}"
+        );
+        if !self.is_saving() {
+            let written = self.log().last();
+            invariant!(
+                written == self.last(),
+                "all writes are finished, but the log on disk ends at {written:?} instead of {:?}",
+                self.last()
+            );
+        }
+
         if let Some(number) = held.ready {
             self.node.on_persist_ready(number);
         }
@@ -408,6 +464,22 @@ fn vouches_for_saved_state(message: &Message) -> bool {
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse
     )
+}
+
+/// Returns the member for which the sender of this message has voted, if the message relies on that vote.
+fn candidate_voted_for(message: &Message) -> Option<u64> {
+    match message.msg_type {
+        MessageType::MsgRequestVote => Some(message.from),
+        MessageType::MsgRequestVoteResponse if !message.reject => Some(message.to),
+        _ => None,
+    }
+}
+
+/// Returns whether `later` takes back neither the term, nor the vote, nor the commit index of `earlier`.
+fn may_follow(later: HardState, earlier: HardState) -> bool {
+    let keeps_vote = earlier.vote == raft::INVALID_ID || later.vote == earlier.vote;
+    let keeps_term = later.term > earlier.term || (later.term == earlier.term && keeps_vote);
+    keeps_term && later.commit >= earlier.commit
 }
 
 /// Returns whether both messages are acknowledgements, and `later` makes `earlier` superfluous.

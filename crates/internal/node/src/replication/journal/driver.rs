@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
+use stentor_conventions::invariant;
 use stentor_journal::{
     DatabaseError, Disagreement, JournalFault, Label, Protocol, ProtocolOptions, Ready, Response,
 };
@@ -663,6 +664,7 @@ impl Driver {
 
     /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.
     fn follow_applier(&mut self) {
+        self.check_applied();
         let progress = &self.local.progress;
         let reads = &mut self.feed.reads;
 
@@ -693,6 +695,27 @@ impl Driver {
             reads.rounds.awaited()
         };
         progress.set_awaited(awaited);
+    }
+
+    /// Checks that the store has only entries of rows that were read. Once it has all of them, a restart must continue
+    /// at the protocol's cursor, or it would skip or repeat rows.
+    fn check_applied(&self) {
+        let view = self.local.view();
+        let applied = view.applied().index;
+        invariant!(
+            applied <= self.index,
+            "entry {applied} is applied, but the rows end at entry {}",
+            self.index
+        );
+
+        if applied == self.index {
+            let stored = cursor_of(view.journal_cursor());
+            let cursor = self.protocol.cursor();
+            invariant!(
+                stored == cursor,
+                "the store has {stored:?}, but has applied the rows up to {cursor:?}"
+            );
+        }
     }
 
     fn publish_status(&self) {

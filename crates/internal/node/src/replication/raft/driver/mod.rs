@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use stentor_conventions::invariant;
 use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
@@ -92,6 +93,8 @@ struct Driver {
     /// The last entry that exceeded the size limit `catch_up_bytes` at the last purge check. A change
     /// triggers another check.
     checked_excess: u64,
+    /// The last entry that the log may lack: the store has had it on disk, or it was purged before this member started.
+    dispensable: u64,
     /// True if the last group had several proposals.
     is_busy: bool,
     has_proposed_in_tick: bool,
@@ -623,6 +626,7 @@ impl Driver {
 
         self.feed.publish_committed(self.replica.committed());
         let log_start = self.replica.log().start().index;
+        self.check_log_start(log_start);
         self.local.progress.set_log_start(log_start);
         self.feed.reads.serve(self.local.progress.applied());
         self.serve_rejoins();
@@ -690,6 +694,12 @@ impl Driver {
         // the opposite order. Otherwise the replica could count a change as applied before it has received
         // it, and begin the next one. Only one change at a time is safe (section 4.1 of the thesis).
         let applied = self.local.progress.applied();
+        let committed = self.replica.committed();
+        invariant!(
+            applied <= committed,
+            "entry {applied} is applied, but the commit index is {committed}"
+        );
+
         while let Ok((index, change)) = self.feed.changes.try_recv() {
             self.apply_change(index, change);
         }

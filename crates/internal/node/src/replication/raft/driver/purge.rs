@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use stentor_conventions::invariant;
 use stentor_raft::{FollowerStatus, ReplicaMessage};
 use tokio::time::Instant;
 
@@ -59,6 +60,18 @@ impl Driver {
         if purge_through > self.replica.log().start().index {
             self.replica.purge(purge_through);
         }
+    }
+
+    /// Checks that a crash would leave a store from which the log continues: the current one, or a received one.
+    pub(super) fn check_log_start(&mut self, log_start: u64) {
+        let durable = self.local.progress.durable().max(self.installed);
+        self.dispensable = self.dispensable.max(durable);
+
+        // The log may have been reset to a received store by a write whose result hasn't arrived yet.
+        invariant!(
+            log_start <= self.dispensable || self.received.is_some(),
+            "the log is purged through entry {log_start}, but the store is durable only through {durable}"
+        );
     }
 
     /// Returns the last entry, up to `applied`, that the log can delete and still keep at least `bytes`.

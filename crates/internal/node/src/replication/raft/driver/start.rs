@@ -68,6 +68,7 @@ pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replica
     let mut driver = Driver {
         hastens_election_in_term: hastens_election.then(|| replica.term()),
         last_at_start: replica.log().last(),
+        dispensable: replica.log().start().index,
         replica,
         disk: DiskTasks::new(local.clone(), applier.blocking_monitor.clone()),
         local,
