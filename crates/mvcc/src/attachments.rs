@@ -5,6 +5,8 @@ use std::{panic, thread};
 
 use bytes::Bytes;
 use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
+use stentor_conventions::invariant;
+use stentor_conventions::invariants::should_audit;
 use stentor_proto::kv::LeaseId;
 
 use crate::{Error, ProgressLog};
@@ -92,6 +94,36 @@ impl Attachments {
     /// Iterates over all attached keys, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
         self.by_key.iter().map(|(key, id)| (key, *id))
+    }
+
+    /// Checks that the keys of each lease and the lease of each key agree, and that `exists` is true for each attached
+    /// key with its lease.
+    pub(crate) fn audit(&self, exists: impl Fn(&[u8], LeaseId) -> bool) {
+        let is_empty = self.by_key.is_empty() && self.by_lease.is_empty();
+        if is_empty || !should_audit(self.by_key.size()) {
+            return;
+        }
+
+        let mut listed = 0;
+        for (lease, keys) in &self.by_lease {
+            listed += keys.size();
+            for key in keys {
+                let named = self.lease_of(key);
+                invariant!(
+                    named == Some(*lease),
+                    "lease {lease} lists the key {key:?}, whose lease is {named:?}"
+                );
+                invariant!(
+                    exists(key, *lease),
+                    "the key {key:?} is attached to lease {lease}, but one of them is gone"
+                );
+            }
+        }
+        invariant!(
+            listed == self.by_key.size(),
+            "{} keys have a lease, but the leases list {listed}",
+            self.by_key.size()
+        );
     }
 
     /// Detaches all keys of a lease, and returns them.

@@ -54,6 +54,7 @@ pub trait Extension: Clone + Send + Sync + 'static {
     fn load(engine: &dyn Engine) -> Result<Self, Error>;
 
     /// Returns whether a put may attach its key to this lease. If not, the put is refused with `LeaseNotFound`.
+    /// A group that removes a lease must also [delete its keys](crate::Group::delete_attached).
     fn has_lease(&self, lease: LeaseId) -> bool;
 }
 

@@ -327,6 +327,9 @@ impl<E: Extension> Store<E> {
             ));
         }
         group.sum_up();
+        group
+            .attachments
+            .audit(|key, lease| group.contains(key) && group.extension.has_lease(lease));
 
         // Set before the commit, which may fail after it has written some of the tombstones.
         writer.has_unfinished_delete = !group.large_deletes.is_empty();

@@ -7,14 +7,15 @@
 mod checkpoints;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use stentor_conventions::bug;
+use stentor_conventions::invariants::should_audit;
+use stentor_conventions::{bug, invariant};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::log_entry::Op;
@@ -158,6 +159,36 @@ impl Deadlines {
     fn next_deadline(&self) -> Option<Instant> {
         let Reverse((at, _)) = self.queue.peek()?;
         (!self.is_frozen).then_some(*at)
+    }
+
+    /// Checks that exactly the leases of the store will expire, each after its own TTL.
+    fn audit(&self, view: &StateView) {
+        let timed: BTreeMap<_, _> = self
+            .by_id
+            .iter()
+            .map(|(id, timer)| (*id, timer.ttl_seconds))
+            .collect();
+        let stored: BTreeMap<_, _> = view
+            .leases()
+            .iter()
+            .map(|(id, lease)| (id.get(), lease.ttl_seconds))
+            .collect();
+        invariant!(
+            timed == stored,
+            "the lessor has the leases and TTLs {timed:?}, but the store has {stored:?}"
+        );
+        invariant!(
+            self.is_frozen == view.is_frozen(),
+            "the lessor and the store disagree on whether the cluster is frozen"
+        );
+
+        let queued: BTreeSet<_> = self.queue.iter().map(|Reverse(entry)| *entry).collect();
+        for (id, timer) in &self.by_id {
+            invariant!(
+                timer.expired || queued.contains(&(timer.deadline, *id)),
+                "lease {id:x} would never expire, since its deadline is not queued"
+            );
+        }
     }
 }
 
@@ -420,7 +451,19 @@ impl EffectListener for Lessor {
                 self.changed.notify_one();
                 self.ended.send_replace(());
             }
+            // Only a member that no longer leads gets a store, but the news of that may still be on its way here.
+            Effect::StoreReplaced => self.demote(),
             _ => {}
+        }
+    }
+
+    fn audit(&self, store: &StateStore) {
+        let view = store.view();
+        if should_audit(view.leases().len()) {
+            let deadlines = self.deadlines.lock();
+            if deadlines.term.is_some() {
+                deadlines.audit(&view);
+            }
         }
     }
 }
@@ -509,6 +552,17 @@ mod tests {
             (renewed, lessor.remaining(2)),
             (Ok(Ok(vec![10])), Ok(Some(seconds(21))))
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadlines_do_not_outlive_their_store() {
+        let lessor = Lessor::new(metrics().1);
+        lessor.promote(2, || store_with(&[10]).view(), Duration::ZERO);
+
+        let received = store_with(&[20, 30]);
+        lessor.notify(Effect::StoreReplaced, &received);
+        lessor.audit(&received);
+        assert_eq!(lessor.remaining(1), Err(EtcdError::NotLeader));
     }
 
     #[tokio::test(start_paused = true)]
