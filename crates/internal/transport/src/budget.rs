@@ -21,8 +21,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use stentor_conventions::debug_fields;
 use stentor_conventions::memory::BufferSizes;
+use stentor_conventions::{debug_fields, invariant};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -475,7 +475,7 @@ impl Charge {
         if delta == 0 {
             return;
         }
-        self.bytes = bytes;
+        let previous_bytes = std::mem::replace(&mut self.bytes, bytes);
 
         let balance = &*self.account.0;
         let budget = &balance.budget;
@@ -488,6 +488,11 @@ impl Charge {
         // The budget counts whole blocks, so its lock is needed only when their number changes.
         let part = self.purpose.part();
         let held_before = balance.held[part].fetch_add(delta, Relaxed);
+        invariant!(
+            previous_bytes <= held_before,
+            "a charge for {:?} had {previous_bytes} bytes, but its part of the account had only {held_before}",
+            self.purpose
+        );
         if whole_blocks(held_before) != whole_blocks(held_before.wrapping_add(delta)) {
             budget.update(&self.account, part);
         }

@@ -72,6 +72,11 @@ impl FairQueue {
         });
     }
 
+    /// Returns whether no call waits.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.order.is_empty()
+    }
+
     /// Returns the next call of each address, in the order of the queue.
     pub(super) fn by_address(&self) -> impl Iterator<Item = Ticket> {
         self.0.order.values().copied()

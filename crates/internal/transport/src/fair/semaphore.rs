@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
-use stentor_conventions::debug_fields;
+use stentor_conventions::{debug_fields, invariant};
 
 use super::ledger::Ledger;
 use super::queue::{FairQueue, Ticket};
@@ -35,6 +35,8 @@ struct Allocation {
     /// The calls in the queue, by their number.
     waiting: BTreeMap<u64, Waker>,
     last_number: u64,
+    /// Number of calls that hold permits or wait for them.
+    calls: usize,
 }
 
 /// The permits of a call, or its place in the queue; released when dropped.
@@ -69,6 +71,7 @@ impl FairSemaphore {
             queue: FairQueue::default(),
             waiting: BTreeMap::new(),
             last_number: 0,
+            calls: 0,
         })))
     }
 
@@ -104,6 +107,7 @@ impl FairSemaphore {
             return None;
         }
 
+        state.calls += 1;
         state.hold(ticket);
         Some(Permits {
             semaphore: self.clone(),
@@ -138,6 +142,7 @@ impl Allocation {
 
     fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {
         let ticket = self.new_ticket(permits, cost);
+        self.calls += 1;
         self.waiting.insert(ticket.number, Waker::noop().clone());
         self.queue.update(ticket.client, 0, |calls| {
             _ = calls.insert(ticket.number, ticket)
@@ -186,6 +191,14 @@ impl Allocation {
             self.hold(next);
             waker.wake();
         }
+
+        // A call that is missing from the queue would wait for ever, and one that is left in it would block the others.
+        invariant!(
+            self.waiting.is_empty() == self.queue.is_empty(),
+            "{} calls wait, but the queue has calls of {} addresses",
+            self.waiting.len(),
+            self.queue.by_address().count()
+        );
 
         if self.held.total() == 0 && self.waiting.is_empty() {
             self.queue = FairQueue::default();
@@ -237,12 +250,24 @@ impl Drop for Permits {
         let mut state = self.semaphore.0.lock();
         let was_waiting = state.dequeue(self.ticket, 0).is_some();
         if !was_waiting {
-            state
-                .held
-                .update(self.ticket.client, |held, _| held - self.ticket.permits);
+            let permits = self.ticket.permits;
+            state.held.update(self.ticket.client, |held, _| {
+                invariant!(
+                    permits <= held,
+                    "a call returns {permits} permits, but its connection holds {held}"
+                );
+                held.saturating_sub(permits)
+            });
         }
 
+        state.calls -= 1;
         state.admit();
+
+        invariant!(
+            state.calls > state.waiting.len() || state.held.total() == 0,
+            "{} permits are taken, but no call holds any",
+            state.held.total()
+        );
     }
 }
 
