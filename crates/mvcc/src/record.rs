@@ -46,6 +46,8 @@ const PUT: u8 = 0;
 const DELETE: u8 = 1;
 /// Flag in the byte with the kind: the name of a user precedes the pair.
 const HAS_USER: u8 = 2;
+const _: () = assert!((PUT | DELETE) & HAS_USER == 0);
+
 /// Tag of field 1, the key, which is encoded first.
 const KEY_TAG: u8 = 0x0a;
 /// Tag of field 3, the revision of the change.

@@ -14,6 +14,7 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum time until a missing instance is removed.
 const MAX_REMOVAL_DELAY: Duration = Duration::from_secs(10);
+const _: () = assert!(REMOVAL_DELAY.as_millis() <= MAX_REMOVAL_DELAY.as_millis());
 
 /// The value and the endpoint of each registered instance, by its key.
 type Registered<'a> = BTreeMap<&'a Bytes, (&'a Bytes, &'a Endpoint)>;

@@ -7,6 +7,7 @@ const FIRST_PAGE_ENTRIES: usize = 100;
 
 /// Maximum number of pairs on a page from a nearby server, unless the list is long.
 const PAGE_ENTRIES: usize = 1000;
+const _: () = assert!(FIRST_PAGE_ENTRIES <= PAGE_ENTRIES);
 
 /// Number of pages into which a long list is divided, as far as their size in bytes allows. For each page, etcd counts
 /// all remaining keys, so its work would otherwise grow with the square of their number.

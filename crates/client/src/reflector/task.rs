@@ -22,6 +22,7 @@ use crate::{Error, KeyValue, Result, Revision, Update, WatchControl};
 /// [`MAX_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_secs(1);
+const _: () = assert!(FIRST_DELAY.as_millis() <= MAX_DELAY.as_millis());
 
 pub(super) struct ReflectorTask<V> {
     options: ReflectBuilder<V>,

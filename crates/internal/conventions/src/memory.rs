@@ -169,6 +169,13 @@ impl BufferSizes {
     }
 }
 
+// Only the buffers that wait for clients can be evicted, so the other parts must leave some room for them.
+const _: () = {
+    let sizes = BufferSizes::of(MIB);
+    let calls_bytes = sizes.calls_bytes + sizes.urgent_calls_bytes;
+    assert!(calls_bytes + sizes.uploads_bytes + sizes.decoding_bytes < sizes.total_bytes);
+};
+
 /// The parts of the memory for large responses.
 ///
 /// A response is kept whole if there is room, and is otherwise read in pieces. A sorted one also needs its order, which

@@ -21,6 +21,7 @@ const NOTE: &str = "This file keeps etcd out of a data directory of Stentor. It 
 
 /// Every database and snapshot has at least this size, while [`NOTE`] is smaller.
 const MIN_DATABASE_BYTES: u64 = 512;
+const _: () = assert!((NOTE.len() as u64) < MIN_DATABASE_BYTES);
 
 /// Returns whether [`DATABASE`] is large enough to be a real database, or a snapshot in either format.
 pub fn has_real_database(member: &Path) -> io::Result<bool> {

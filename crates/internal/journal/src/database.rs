@@ -120,6 +120,9 @@ impl JournalPlace {
     }
 }
 
+// The database computes `checksum * 3 + digest` in a signed integer.
+const _: () = assert!(JournalPlace::MODULUS <= i64::MAX as u64 / 4);
+
 /// The content of a new row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowBatch {

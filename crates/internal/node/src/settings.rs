@@ -10,6 +10,9 @@ use stentor_transport::Url;
 /// Time limit of a write or linearizable read, in addition to two election timeouts, as in etcd.
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
+/// Number of bytes that a message between members may have beyond two requests.
+pub(crate) const PEER_OVERHEAD_BYTES: usize = 8 << 20;
+
 /// Settings of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSettings {
@@ -114,7 +117,7 @@ impl NodeSettings {
     pub fn max_message_bytes(&self) -> usize {
         self.max_request_bytes
             .saturating_mul(2)
-            .saturating_add(8 << 20)
+            .saturating_add(PEER_OVERHEAD_BYTES)
     }
 
     /// Returns the maximum time of a write or linearizable read. A silent connection between members is kept this

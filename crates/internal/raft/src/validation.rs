@@ -42,9 +42,13 @@ pub(crate) const MAX_NUMBER: u64 = 1 << 61;
 
 /// Terms up to this limit are accepted even if the clock of this member is wrong.
 const ALWAYS_PLAUSIBLE_TERM: u64 = 1 << 32;
+const _: () = assert!(ALWAYS_PLAUSIBLE_TERM <= MAX_NUMBER);
 
 /// Maximum size in bytes of a context, which identifies a read request to its sender.
 const MAX_CONTEXT_BYTES: usize = 64;
+
+// A context consists of an id, a random number and a round.
+const _: () = assert!(3 * size_of::<u64>() <= MAX_CONTEXT_BYTES);
 
 /// Reason for rejecting a message. Correct members never send such messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]

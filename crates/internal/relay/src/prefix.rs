@@ -19,6 +19,9 @@ use crate::source::SourceCluster;
 /// Time between progress requests while no call waits for a revision.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
+// An idle source must not count as silent.
+const _: () = assert!(IDLE_INTERVAL.as_millis() < crate::lag::MAX_SILENCE.as_millis());
+
 /// Time after which a progress request is repeated. etcd ignores it while a watcher of the stream is behind, and a
 /// member that is behind responds with an older revision.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_millis(100);

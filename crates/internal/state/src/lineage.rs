@@ -35,6 +35,7 @@ const REVISIONS_PER_MS: u64 = 100;
 
 /// Highest revision that a time stands for, so that no clock can use up the revisions.
 const HIGHEST_BY_TIME: u64 = 1 << 62;
+const _: () = assert!(HIGHEST_BY_TIME < (i64::MAX - FALLBACK_BUMP) as u64);
 
 /// Returns the lineage of the store in an engine. Its id is 0 if it has not begun.
 ///

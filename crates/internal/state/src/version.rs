@@ -19,6 +19,7 @@ pub const SUPPORTED: u32 = 1;
 
 /// Version of a new cluster, until all members have said which one they support.
 pub(crate) const FIRST: u32 = 1;
+const _: () = assert!(FIRST <= SUPPORTED);
 
 /// Key of the record, which is missing at the first version. Its value has four bytes, big endian.
 pub(crate) const KEY: &[u8] = b"version";

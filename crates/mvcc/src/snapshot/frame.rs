@@ -13,6 +13,8 @@ use crate::snapshot::header::{BLOCK, encode_header};
 pub(super) const FRAME_BYTES: usize = 64 << 10;
 /// Maximum size of a frame in bytes, sufficient for a single entry of maximum size.
 const MAX_FRAME: u32 = 1 << 30;
+const _: () = assert!(FRAME_BYTES < MAX_FRAME as usize);
+
 /// Size in bytes of kind and length.
 pub(super) const HEAD: usize = 5;
 /// Size of the checksum in bytes.

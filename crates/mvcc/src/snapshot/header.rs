@@ -22,6 +22,10 @@ pub const FORMAT: u32 = 1;
 pub const BLOCK: u64 = 512;
 /// Size in bytes of the SHA-256 at the end of a file or a Maintenance.Snapshot stream.
 pub const HASH: u64 = 32;
+
+// The size of a file tells whether it ends with a hash.
+const _: () = assert!(!HASH.is_multiple_of(BLOCK));
+
 /// Maximum size of the header message in bytes.
 const MAX_HEADER: u32 = 64 << 10;
 

@@ -76,6 +76,10 @@ pub fn is_possible_change(change: &Event) -> bool {
 /// member must be able to decode what one has accepted.
 pub const MAX_NESTED_TXNS: usize = 32;
 
+// Each transaction adds two levels: itself and an operation. The log entry, the outermost transaction, and the last
+// operation with its request add four more.
+const _: () = assert!(2 * MAX_NESTED_TXNS + 4 <= 100);
+
 /// Validates a transaction: its size, each operation, and that no key is written twice.
 ///
 /// Like etcd, this misses two kinds of double writes: a put beside a delete of an open-ended range, and a put in a

@@ -17,6 +17,7 @@ use crate::FILE_DESCRIPTORS;
 
 /// Maximum number of fields of a message, so that a set of fields fits into an integer.
 const MAX_FIELDS: usize = 64;
+const _: () = assert!(MAX_FIELDS <= u64::BITS as usize);
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::new);
 

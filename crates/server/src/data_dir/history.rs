@@ -24,6 +24,9 @@ pub(super) const SET_ASIDE: &str = "history.aside";
 /// Free space in bytes that the archive leaves to the log and the store.
 const RESERVED_BYTES: u64 = 512 << 20;
 
+// The archive stops growing before it has to shrink.
+const _: () = assert!(RESERVED_BYTES < files::LOW_BYTES);
+
 /// Storage for compacted history in a data directory.
 pub(super) struct HistoryDir {
     parent: PathBuf,

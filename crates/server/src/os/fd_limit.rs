@@ -15,6 +15,7 @@ const FEW_TABLES: u64 = 512;
 
 /// Maximum number of tables that a store keeps open.
 const MAX_TABLES: u64 = 16_384;
+const _: () = assert!(FEW_TABLES <= MAX_TABLES);
 
 /// Maximum number of stores that are open at a time: the current one, and one received from another member.
 const MAX_OPEN_STORES: u64 = 2;

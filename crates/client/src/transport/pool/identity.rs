@@ -22,6 +22,7 @@ const SUCCESSION_TIME: Duration = Duration::from_secs(3);
 /// Time without its own cluster after which a client moves to a cluster that only a minority of its endpoints lead to.
 /// It should outlast a restart of all members. A guess, which `docs/guides/agents.md` promises.
 const MINORITY_TIME: Duration = Duration::from_secs(60);
+const _: () = assert!(SUCCESSION_TIME.as_millis() <= MINORITY_TIME.as_millis());
 
 /// Minimum time between two requests for the origin of the client's cluster, while these fail. A guess.
 const ORIGIN_RETRY_TIME: Duration = Duration::from_secs(10);

@@ -24,6 +24,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// Length to which the application name is truncated, so that it fits into PostgreSQL's 63 bytes together with the
 /// [tag](Connector::tag).
 const MAX_NAME_BYTES: usize = 52;
+const _: () = assert!(MAX_NAME_BYTES + " 01234567/0".len() <= 63);
 
 /// State shared by the connections of a member.
 pub(crate) struct Connector {

@@ -35,6 +35,7 @@ const ROW_OVERHEAD: u64 = 128;
 /// Number of consecutive exchanges that must fail to read the next row before it counts as damaged. A single exchange
 /// may miss a row that was committed concurrently.
 const MAX_MISSES: u32 = 3;
+const _: () = assert!(MAX_MISSES > 1);
 
 /// Number of exchanges per election timeout that an idle member makes while it has peers.
 const HEARTBEATS_PER_TIMEOUT: u32 = 4;

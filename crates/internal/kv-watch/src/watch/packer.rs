@@ -13,6 +13,7 @@ const OVERHANG_BYTES: usize = 4 << 10;
 
 /// Minimum size of a frame's buffer.
 const MIN_BUFFER_BYTES: usize = 512;
+const _: () = assert!(MIN_BUFFER_BYTES <= FRAME_BYTES + OVERHANG_BYTES);
 
 /// Encoded responses with their prefixes, until the connection takes them.
 #[derive(Default)]

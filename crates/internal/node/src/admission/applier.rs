@@ -31,9 +31,13 @@ const MIN_WORK: u64 = 4 << 10;
 
 /// Maximum work of a light write. Guessed: it covers a put of 100 kB, and so the objects of Kubernetes.
 const MAX_LIGHT_WORK: u64 = 128 << 10;
+const _: () = assert!(MIN_WORK <= MAX_LIGHT_WORK);
 
 /// Work of the light writes in flight. Guessed: 4,096 small puts are enough to keep distant members busy.
 const LIGHT_LANE_WORK: usize = 16 << 20;
+
+/// Number of the smallest writes that fill the light lane.
+pub(crate) const MAX_LIGHT_WRITES: usize = LIGHT_LANE_WORK / MIN_WORK as usize;
 
 /// Work of the heavy writes in flight. Guessed: a third is applied while the rest is being replicated.
 const HEAVY_LANE_WORK: usize = 22 << 20;

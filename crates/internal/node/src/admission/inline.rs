@@ -13,6 +13,7 @@ const FREE_WORK: u64 = 64 << 10;
 
 /// Work after which an inline read gives up, and moves to a blocking thread. Guessed: half a millisecond.
 pub(super) const MAX_INLINE_WORK: u64 = 512 << 10;
+const _: () = assert!(FREE_WORK < MAX_INLINE_WORK);
 
 /// Amount by which each wait reduces the debt of a connection. Guessed: the most expensive step makes the next 28 wait.
 const DEBT_PER_WAIT: u64 = 16 << 10;

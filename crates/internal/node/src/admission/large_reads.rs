@@ -16,6 +16,7 @@ pub const SMALL_BYTES: u64 = 64 << 10;
 
 /// Reads below this size are medium ones.
 pub const MEDIUM_BYTES: u64 = 4 << 20;
+const _: () = assert!(SMALL_BYTES < MEDIUM_BYTES);
 
 /// Limits for concurrent reads.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ mod quota;
 mod slow_readers;
 mod threads;
 
-pub(crate) use self::applier::{ApplierGate, WritePermit, work_of};
+pub(crate) use self::applier::{ApplierGate, MAX_LIGHT_WRITES, WritePermit, work_of};
 pub use self::backpressure::{
     BacklogReport, Backpressure, Delivery, FADE, FanOut, Lateness, MAX_BACKLOG_BYTES, TICK,
 };

@@ -23,6 +23,7 @@ const MIN_COST: u32 = 4;
 /// Highest cost of a hash that a client has computed, unless the member's own is higher. Anyone can make the member
 /// verify it, and each step doubles the time.
 const MAX_GIVEN_COST: u32 = 14;
+const _: () = assert!(MIN_COST <= MAX_GIVEN_COST);
 
 /// Verifies and hashes passwords.
 pub(crate) struct Passwords {

@@ -21,6 +21,7 @@ const UNSET: i64 = i64::MIN;
 
 /// Limit of the times that are accepted from others, so that sums can't overflow.
 const MAX_MS: u64 = 1 << 60;
+const _: () = assert!(2 * MAX_MS <= i64::MAX as u64);
 
 /// Whether the system clocks of the voters confirm the cluster time.
 #[derive(Clone, Copy, PartialEq)]

@@ -9,6 +9,7 @@ use super::Membership;
 
 /// Maximum size of a query or its response, in bytes.
 pub const MAX_ASK_BYTES: usize = 256 << 10;
+const _: () = assert!(MAX_ASK_BYTES < crate::settings::PEER_OVERHEAD_BYTES);
 
 /// Handles another member's query.
 pub type QueryHandler =

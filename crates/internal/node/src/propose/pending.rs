@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::stamps::{ProposalStage, Stamps};
-use crate::admission::WritePermit;
+use crate::admission::{MAX_LIGHT_WRITES, WritePermit};
 use crate::error::Halt;
 
 /// Size in bytes of the stranded proposals that go on waiting when further ones are stranded. The oldest ones beyond it
@@ -25,6 +25,7 @@ const MAX_STRANDED_BYTES: usize = 16 << 20;
 
 /// Size in bytes that a stranded proposal counts at least. Guessed from the task that waits for the key of a lock.
 const MIN_STRANDED_BYTES: usize = 4 << 10;
+const _: () = assert!(MAX_LIGHT_WRITES * MIN_STRANDED_BYTES <= MAX_STRANDED_BYTES);
 
 /// Result for a proposer. The error is the reason why the member has halted.
 pub(crate) type ProposalResult = Result<AppliedProposal, Halt>;

@@ -18,6 +18,7 @@ use super::windows::FileExt;
 /// Alignment of position, length and memory of a direct write in bytes. A multiple of the block size of all common
 /// disks.
 const BLOCK: usize = 4 << 10;
+const _: () = assert!(BLOCK.is_multiple_of(super::format::SECTOR));
 
 /// Maximum number of bytes written directly. For more, direct writes save nothing.
 const MAX_BYTES: usize = 1 << 20;

@@ -32,6 +32,9 @@ const MAGIC: [u8; 8] = *b"STENTEND";
 const FIELD_BYTES: usize = 36;
 const MARKER_BYTES: usize = FIELD_BYTES + 4;
 
+// A power failure must not tear the marker.
+const _: () = assert!(MARKER_BYTES <= super::format::SECTOR);
+
 /// A frame that was synced, along with all earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SyncedEnd {

@@ -78,6 +78,15 @@ pub(super) const FRAME_CRC: usize = 4;
 pub(super) const STAMP: usize = 8;
 /// Number of bytes of a sector that precede its stamp.
 pub(super) const PIECE: usize = SECTOR - STAMP;
+
+// The segment's header shares no sector with a frame, and a stamp keeps the next frame aligned.
+const _: () = assert!(FIRST_FRAME.is_multiple_of(SECTOR));
+const _: () = assert!(SECTOR.is_multiple_of(ALIGNMENT) && STAMP.is_multiple_of(ALIGNMENT));
+// The length of a payload is stored in four bytes.
+const _: () = assert!(PAYLOAD_MAX <= u32::MAX as usize);
+// The log takes every index that a peer may send.
+const _: () = assert!(crate::validation::MAX_NUMBER < NUMBER_END);
+
 const WITH_HARD_STATE: u32 = 1;
 /// Maximum size of a payload's fields before its first entry, in bytes.
 const ENTRIES_PREFIX: u64 = 40;

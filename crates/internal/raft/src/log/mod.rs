@@ -88,6 +88,7 @@ use recovery::{RecoveryScope, Replay, UnsyncedTail};
 
 /// Minimum size of a segment in bytes.
 const SEGMENT_MIN: u64 = 4 << 10;
+const _: () = assert!(SEGMENT_MIN > FIRST_FRAME as u64);
 
 /// A log of consecutive entries, and the hard state.
 ///

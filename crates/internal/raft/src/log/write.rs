@@ -15,6 +15,11 @@ use crate::failpoints;
 
 /// Space in bytes reserved for purges and resets, so that they can free space on a full disk.
 const RESERVED_BYTES: u64 = 256;
+
+// A purge stores two numbers and a reset five. Both frames fit, each with a stamp.
+const _: () =
+    assert!(2 * (FRAME_HEADER + format::STAMP) + 7 * size_of::<u64>() <= RESERVED_BYTES as usize);
+
 /// Maximum factor by which the preallocation of a segment grows.
 const MAX_PREALLOCATION_GROWTH: u64 = 16;
 /// Maximum size in bytes of a frame buffer that is kept for reuse.

@@ -48,6 +48,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A permission check covers the changes that are copied up to this long after it began.
 const MAX_CHECK_AGE: Duration = Duration::from_secs(3);
+const _: () = assert!(CHECK_INTERVAL.as_millis() < MAX_CHECK_AGE.as_millis());
 
 /// Maximum time for which a caller without a token waits for a source that has required no authentication so far.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +58,7 @@ const STATUS_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of ranges in one check. More could exceed the source's limit for the operations of a transaction.
 pub(super) const MAX_RANGES: usize = 64;
+const _: () = assert!(MAX_RANGES <= stentor_mvcc::check::MAX_TXN_OPS);
 
 /// Maximum number of attempts to ask, each on a connection to a healthy endpoint.
 const MAX_ATTEMPTS: usize = 3;

@@ -38,6 +38,9 @@ const HEADER_BYTES: usize = 128;
 /// streams use none of the budget.
 const SMALL_BYTES: usize = 16 << 10;
 
+// A call can be small, and a small call by itself counts nothing against the budget.
+const _: () = assert!(CALL_BYTES < SMALL_BYTES && SMALL_BYTES < BLOCK_BYTES);
+
 /// Maximum time for which a complete upload keeps its reservation. A call that takes longer, such as one that waits for
 /// a lock, would block other uploads for as long as its client likes.
 const MAX_RESERVATION_TIME: Duration = Duration::from_secs(10);

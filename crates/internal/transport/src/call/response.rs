@@ -31,6 +31,7 @@ const FRAME_OVERHEAD_BYTES: usize = 512;
 
 /// A frame of this size is usually a part of something longer.
 const FULL_FRAME_BYTES: usize = 16 << 10;
+const _: () = assert!(FULL_FRAME_BYTES <= crate::wire::frames::MAX_FRAME_BYTES);
 
 /// Memory that is charged after a full frame of a stream, for the rest that its service has prepared.
 const PREPARED_BYTES: usize = 48 << 10;

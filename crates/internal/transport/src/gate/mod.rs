@@ -89,6 +89,15 @@ impl Gate {
     }
 }
 
+// The metrics are created in the order of `Gate::ALL`, and looked up by a gate's number.
+const _: () = {
+    let mut number = 0;
+    while number < Gate::ALL.len() {
+        assert!(Gate::ALL[number] as usize == number);
+        number += 1;
+    }
+};
+
 /// A wait at a gate, which ends when this is dropped.
 #[must_use = "the wait ends when this is dropped"]
 #[derive(Debug)]

@@ -34,6 +34,7 @@ const GATHERED_BYTES: usize = 64 << 10;
 
 /// Above this number of bytes, more data is likely to follow immediately.
 const BULK_BYTES: usize = 8 << 10;
+const _: () = assert!(BULK_BYTES < GATHERED_BYTES);
 
 /// Memory that is charged for the headers of a response, with their stream.
 const HEADERS_BYTES: usize = 1 << 10;

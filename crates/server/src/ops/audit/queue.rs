@@ -22,6 +22,7 @@ const SPARE_BYTES: usize = 16 << 20;
 
 /// A connection is light if its entries take at most this many bytes.
 const LIGHT_CONNECTION_BYTES: usize = 64 << 10;
+const _: () = assert!(LIGHT_CONNECTION_BYTES <= SPARE_BYTES && SPARE_BYTES < BUDGET_BYTES);
 
 /// Time to collect further entries after the first one. The thread is then woken at most a hundred times per second,
 /// and writes many lines at once. It doesn't apply while a call waits for its line.

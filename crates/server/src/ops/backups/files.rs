@@ -22,6 +22,7 @@ use crate::os::files::{names, unless_missing};
 /// Free space in bytes that snapshots leave on a file system that also holds the member's data. With less, the archive
 /// of compacted history would stop growing.
 pub(super) const RESERVED_BYTES: u64 = 768 << 20;
+const _: () = assert!(RESERVED_BYTES >= crate::os::files::LOW_BYTES);
 
 /// Format of the time in file names.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%SZ";

@@ -14,6 +14,8 @@ const MAX_LINES_PER_MESSAGE: u32 = 10;
 /// Maximum number of lines per period from the same callsite. Messages may contain data from clients, so a limit for
 /// each message is not enough.
 const MAX_LINES_PER_CALLSITE: u32 = 100;
+const _: () = assert!(MAX_LINES_PER_MESSAGE <= MAX_LINES_PER_CALLSITE);
+
 /// Number of bytes per period after which a callsite logs no more lines. There is no global limit, since a client could
 /// exhaust it to suppress unrelated lines.
 const MAX_BYTES_PER_CALLSITE: usize = 32 << 10;

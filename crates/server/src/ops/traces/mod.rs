@@ -29,6 +29,7 @@ const QUEUED_SPANS: usize = 8_192;
 
 /// Maximum number of spans in a request, which stays well below the 4 MiB that collectors accept.
 const BATCH_SPANS: usize = 1_024;
+const _: () = assert!(BATCH_SPANS <= QUEUED_SPANS);
 
 /// Pause after a batch that wasn't full, so that the next calls share a request.
 const BATCH_PAUSE: Duration = Duration::from_millis(100);

@@ -15,6 +15,9 @@ use crate::metrics::BacklogKind;
 /// Time in which a backlog's delay per event falls to zero unless it is reported again, so writes speed up gradually.
 pub const FADE: Duration = Duration::from_secs(2);
 
+// A backlog is reported again before it has faded.
+const _: () = assert!(TICK.as_millis() < FADE.as_millis());
+
 /// Maximum number of backlogs, since each write is compared with all of them. Those with the longest lag stay.
 const MAX_BACKLOGS: usize = 256;
 

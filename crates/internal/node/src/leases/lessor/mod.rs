@@ -36,6 +36,9 @@ const MAX_EXPIRING: usize = 512;
 /// Maximum TTL in seconds.
 pub(crate) const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 
+// A deadline must fit into a clock that counts nanoseconds in 64 bits.
+const _: () = assert!(MAX_TTL_SECONDS <= i64::MAX / 1_000_000_000);
+
 /// Delay before a failed revocation is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 

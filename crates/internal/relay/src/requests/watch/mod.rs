@@ -29,6 +29,7 @@ use super::{RelayLayer, client_of};
 /// connection's window.
 pub(super) const MAX_WITH_BACKPRESSURE: usize =
     (CONNECTION_WINDOW_BYTES / 2 / Purpose::PacedWatch.stream_window_bytes()) as usize;
+const _: () = assert!(MAX_WITH_BACKPRESSURE > 0);
 
 impl RelayLayer {
     /// Serves a watch call.

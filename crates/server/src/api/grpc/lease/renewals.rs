@@ -17,6 +17,9 @@ use tonic::Status;
 /// back by flow control.
 const MAX_BATCH: usize = 65_536;
 
+// An id takes at most eleven bytes.
+const _: () = assert!(MAX_BATCH * 11 < 1 << 20);
+
 /// Memory of a renewal in bytes: its id, its TTL, and their copies in a call to the leader.
 const RENEWAL_BYTES: usize = 32;
 

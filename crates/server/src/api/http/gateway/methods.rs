@@ -30,6 +30,7 @@ use super::{error, websocket};
 /// Maximum size of a unary response that is converted completely before it is sent. Larger responses are streamed to
 /// save memory, and so have no Content-Length. While memory is short, the limit is [`PIECE_BYTES`] instead.
 const MAX_BUFFERED_BYTES: usize = 1 << 20;
+const _: () = assert!(PIECE_BYTES <= MAX_BUFFERED_BYTES);
 
 /// HTTP clients receive errors of these services without their codes, as in etcd.
 const SERVICES_WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];

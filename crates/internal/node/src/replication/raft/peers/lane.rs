@@ -23,6 +23,7 @@ const MAX_WAITING_REQUESTS: usize = 4;
 
 /// Size in bytes at which a request takes no further messages.
 const REQUEST_BYTES: usize = 1 << 20;
+const _: () = assert!(REQUEST_BYTES < crate::settings::PEER_OVERHEAD_BYTES);
 
 /// Creates the queue of a lane.
 pub(super) fn queue(metrics: Outgoing) -> (LaneSender, LaneReceiver) {

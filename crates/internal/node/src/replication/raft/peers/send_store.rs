@@ -24,6 +24,7 @@ use crate::replication::raft::membership_of;
 
 /// Maximum number of bytes of the store in one request.
 const CHUNK_BYTES: usize = 256 << 10;
+const _: () = assert!(CHUNK_BYTES < crate::settings::PEER_OVERHEAD_BYTES);
 
 /// The transfer fails if the receiver accepts no chunk for this long, since it holds back compaction and the purging of
 /// the log.
