@@ -171,10 +171,18 @@ impl LogReader {
             let (location, indexes) = index.find(next)?;
             let (last_frame, _) = index.find(to.min(first_cached) - 1)?;
             let segment = contents.segment(location)?;
+            let wanted = next..indexes.end.min(to);
+            let last_wanted = LogPosition {
+                term: index.term(wanted.end - 1)?,
+                index: wanted.end - 1,
+            };
             drop(contents);
 
-            let wanted = next..indexes.end.min(to);
             let entries = buffer.read(&segment, location, indexes.start, last_frame)?;
+            // A disk that has lost a write may return a discarded frame, with other entries for the same indexes.
+            if !entries.iter().any(|entry| entry.position == last_wanted) {
+                return Err(corrupt(location));
+            }
             collected.extend(
                 entries
                     .into_iter()

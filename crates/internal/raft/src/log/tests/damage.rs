@@ -714,6 +714,26 @@ fn reads_detect_a_valid_frame_in_the_place_of_another() {
 }
 
 #[test]
+fn reads_detect_an_entry_of_another_term() {
+    let (original, _, _) = three_segments(OPTIONS);
+    let [disk, stale] = [original.copy(), original.copy()];
+    append(&mut open(&stale).unwrap(), 1);
+    let mut log = open(&disk).unwrap();
+    append(&mut log, 2);
+
+    let name = log.current.name();
+    let file = disk.open(&name).unwrap();
+    file.write(&stale.contents(&name).unwrap(), 0).unwrap();
+
+    let last = log.last().index;
+    let damaged = log.entries(last, last + 1, 0);
+    assert!(
+        matches!(damaged, Err(ReadError::Corrupt { .. })),
+        "{damaged:?}"
+    );
+}
+
+#[test]
 fn reads_detect_corruption_of_an_open_log() {
     let (disk, whole) = log(5, Durability::Synced);
     let log = Log::open(Arc::new(disk.clone()), OPTIONS).unwrap().unwrap();
