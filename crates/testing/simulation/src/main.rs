@@ -29,6 +29,7 @@ mod watcher;
 mod world;
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -137,6 +138,8 @@ fn main() -> Result<ExitCode> {
         start_logging(&filter)?;
     }
 
+    name_seed_in_panics();
+
     if args.part.is_some() {
         run_part(&args)?.report();
         return Ok(ExitCode::SUCCESS);
@@ -173,6 +176,19 @@ fn main() -> Result<ExitCode> {
     } else {
         ExitCode::FAILURE
     })
+}
+
+/// The seed that this process is running.
+static RUNNING_SEED: AtomicU64 = AtomicU64::new(0);
+
+/// Prints the seed with each panic. A panic of a member's task can make tokio abort the process, so that the run never
+/// reports its failure.
+fn name_seed_in_panics() {
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        eprintln!("seed {} has panicked", RUNNING_SEED.load(Ordering::Relaxed));
+        print_panic(panic);
+    }));
 }
 
 /// Logs to standard error, with the simulated time.
@@ -239,6 +255,7 @@ fn run_isolated(seed: u64, mode: Mode) -> Result<SimulationOutcome> {
     {}
 
     let _watchdog = Watchdog::start(MAX_RUN_TIME, move || exit_as_hung(seed));
+    RUNNING_SEED.store(seed, Ordering::Relaxed);
     Ok(run(seed, mode))
 }
 
