@@ -71,6 +71,30 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
     info.count_total
 }
 
+#[test]
+fn an_idle_stream_keeps_nothing_of_its_last_response() {
+    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
+    let hub = Hub::new(&store, Default::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest {
+        key: "k".into(),
+        ..Default::default()
+    });
+    let mut outbox = CountingOutbox::default();
+    deliver(&mut stream, &mut outbox);
+
+    let put = PutRequest {
+        key: "k".into(),
+        value: vec![0; 30_000].into(),
+        ..Default::default()
+    };
+    store.put(put).unwrap();
+    let info = allocation_counter::measure(|| deliver(&mut stream, &mut outbox));
+
+    assert_eq!(outbox.responses, 2);
+    assert!(info.bytes_current < 1_000, "{info:?}");
+}
+
 /// The limits of the caches mean nothing for memory that isn't counted.
 #[test]
 fn the_hub_counts_what_catching_up_leaves_in_memory() {

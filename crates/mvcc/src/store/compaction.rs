@@ -631,6 +631,8 @@ fn sizes_of(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use stentor_proto::etcdserverpb::PutRequest;
 
     use super::*;
@@ -692,6 +694,47 @@ mod tests {
             store.compactor.lock().pace.is_none(),
             "writes between two compactions don't count"
         );
+    }
+
+    #[test]
+    fn a_step_scans_a_limited_number_of_bytes() {
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
+        for _ in 0..6 {
+            let put = PutRequest {
+                key: "k".into(),
+                value: vec![0; STEP_BYTES as usize / 2].into(),
+                ..Default::default()
+            };
+            store.put(put).unwrap();
+        }
+        store.compact(store.view().revision()).unwrap();
+
+        let step = store.compact_step(1_000).unwrap();
+        assert!(
+            matches!(step, CompactionStep::Worked { scanned: 2, .. }),
+            "{step:?}"
+        );
+    }
+
+    /// The archive would otherwise lose the events that it hasn't copied yet.
+    #[test]
+    fn history_stays_held_when_the_store_is_replaced() {
+        let disk = Disk::new();
+        let other = Store::open(MemoryEngine::open(&disk).unwrap(), Default::default()).unwrap();
+        put(&other, "k", 10);
+        other.compact(other.view().revision()).unwrap();
+        drop(other);
+
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
+        store.hold_history(Revision::ZERO);
+        store
+            .replace(Arc::new(MemoryEngine::open(&disk).unwrap()))
+            .unwrap();
+        while let CompactionStep::Worked { .. } = store.compact_step(10).unwrap() {}
+
+        let end = store.view().revision().next().into();
+        let records = scan(&store.view(), Revision::ZERO.into(), end, usize::MAX).unwrap();
+        assert_eq!(records.len(), 10);
     }
 
     #[test]

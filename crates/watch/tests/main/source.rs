@@ -1,6 +1,6 @@
 //! Watchers that receive their events from the source of a copied store.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use prost::Message;
@@ -16,7 +16,10 @@ use crate::requests::{from, key};
 use crate::run::{Run, header_of};
 
 /// A source that has the same items for every watcher.
-struct Scripted<F>(F);
+struct Scripted<F> {
+    items: F,
+    void_below: Arc<OnceLock<Revision>>,
+}
 
 /// The items that a watcher has yet to receive.
 struct Items(std::vec::IntoIter<SourceItem>);
@@ -27,11 +30,11 @@ impl<F: Fn() -> Vec<SourceItem> + Send + Sync> RelaySource for Scripted<F> {
     }
 
     fn watch(&self, _: WatchCreateRequest) -> Box<dyn SourceWatch> {
-        Box::new(Items(self.0().into_iter()))
+        Box::new(Items((self.items)().into_iter()))
     }
 
     fn void_below(&self) -> Option<Revision> {
-        None
+        self.void_below.get().copied()
     }
 
     fn permissions_version(&self) -> u64 {
@@ -53,11 +56,19 @@ impl SourceWatch for Items {
 
 /// Returns an empty copy of a source with these items.
 fn copy_of(items: impl Fn() -> Vec<SourceItem> + Send + Sync + 'static) -> Run {
+    let source = Scripted {
+        items,
+        void_below: Arc::default(),
+    };
+    copy_with(source, HubOptions::default())
+}
+
+fn copy_with(source: impl RelaySource + 'static, hub_options: HubOptions) -> Run {
     let options = StreamOptions {
-        source: Some(Arc::new(Scripted(items))),
+        source: Some(Arc::new(source)),
         ..StreamOptions::default()
     };
-    Run::new(HubOptions::default(), options)
+    Run::new(hub_options, options)
 }
 
 fn event_at(mod_revision: i64) -> SourceItem {
@@ -253,6 +264,75 @@ fn a_refusal_of_the_source_cancels_only_its_watcher() {
 
     run.put("copied/busy", "");
     assert_eq!(run.response(client).unwrap().events.len(), 1);
+}
+
+#[test]
+fn watchers_that_may_have_void_events_are_cancelled_once() {
+    let void_below = Arc::new(OnceLock::new());
+    let source = Scripted {
+        items: Vec::new,
+        void_below: void_below.clone(),
+    };
+    let mut run = copy_with(source, HubOptions::default());
+    for _ in 0..4 {
+        run.put("copied/busy", "");
+    }
+    run.compact(2);
+
+    let client = run.client();
+    for name in ["copied/quiet", "other"] {
+        run.create(client, from(4, key(name)));
+        run.create(client, from(7, key(name)));
+    }
+    while run.response(client).is_some() {}
+
+    void_below.set(Revision::new(7).unwrap()).unwrap();
+    let canceled: Vec<_> = std::iter::from_fn(|| run.response(client))
+        .map(|response| (response.watch_id, response.compact_revision))
+        .collect();
+    assert_eq!(canceled, [(0, 7), (2, 7)]);
+}
+
+#[test]
+fn unsent_events_of_the_source_are_counted_by_the_hub_or_by_their_stream() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let items = || {
+        let events = (2..6).map(|mod_revision| Event {
+            kv: Some(KeyValue {
+                mod_revision,
+                value: vec![0; VALUE_BYTES].into(),
+                ..KeyValue::default()
+            }),
+            ..Event::default()
+        });
+        vec![SourceItem::Events(events.collect())]
+    };
+
+    for remote_bytes in [0, usize::MAX] {
+        let source = Scripted {
+            items,
+            void_below: Arc::default(),
+        };
+        let options = HubOptions {
+            remote_bytes,
+            ..HubOptions::default()
+        };
+        let mut run = copy_with(source, options);
+        let client = run.client();
+        run.clients[client].connection.room = 1_000;
+        run.create(client, from(2, key("other")));
+
+        // The client takes its confirmation, and the beginning of the first event.
+        for _ in 0..3 {
+            run.step(client);
+        }
+        let counted = [
+            run.hub.held_bytes() as usize,
+            run.clients[client].stream.excess_bytes(),
+        ];
+        let values = counted.map(|bytes| (bytes + VALUE_BYTES / 2) / VALUE_BYTES);
+        assert_eq!(values, if remote_bytes == 0 { [0, 4] } else { [4, 0] });
+    }
 }
 
 #[test]
