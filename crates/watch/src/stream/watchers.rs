@@ -802,6 +802,24 @@ mod tests {
         assert!(matching(&mut watchers, key.as_bytes(), ChangeKind::Put).is_empty());
     }
 
+    #[test]
+    fn the_tables_shrink_after_most_watchers_are_gone() {
+        let mut watchers = Watchers::new(RandomState::new());
+        let keys: Vec<_> = (0..10_000)
+            .map(|id| {
+                watchers
+                    .insert(watcher(id, &KeyInterval::key(id.to_string())))
+                    .0
+            })
+            .collect();
+
+        for key in &keys[10..] {
+            watchers.remove(*key).unwrap();
+        }
+        assert!(watchers.ids.capacity() <= 256 && watchers.exact.capacity() <= 256);
+        assert_eq!(matching(&mut watchers, b"7", ChangeKind::Put), [7]);
+    }
+
     fn watcher_of_k(id: i64, options: WatcherOptions) -> Watcher {
         let span = Span::of(&KeyInterval::key("k"));
         Watcher::new(id, span, Revision::FIRST, options)
