@@ -17,7 +17,7 @@ use stentor_mvcc::{Options, Responses, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_watch::engine::{
     FillOutcome, HistoryRead, Hub, HubOptions, StreamOptions, WatchStream,
 };
@@ -443,6 +443,22 @@ impl Run {
         }
     }
 
+    /// Checks that no revision begins in a response that is full already.
+    fn check_size(&self, response: &WatchResponse) {
+        let revision_of = |event: &Event| event.kv.as_ref().map(|pair| pair.mod_revision);
+        let last_revision = response.events.last().and_then(revision_of);
+        let earlier = response
+            .events
+            .iter()
+            .filter(|event| revision_of(event) != last_revision);
+
+        let earlier_bytes: usize = earlier.map(Message::encoded_len).sum();
+        assert!(
+            earlier_bytes <= self.stream_options.response_bytes || response.gap() != GapPart::None,
+            "{response:?} is too large"
+        );
+    }
+
     fn receive(&mut self, client: usize, response: &WatchResponse) {
         if self.origin.is_some() {
             assert!(
@@ -456,6 +472,7 @@ impl Run {
             self.check_break(client, response);
         }
 
+        self.check_size(response);
         let ledger = &mut self.clients[client].ledger;
         let reached = &mut self.reached;
         ledger.took(response).unwrap();
