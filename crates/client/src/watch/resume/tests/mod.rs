@@ -280,9 +280,10 @@ impl Run {
     }
 
     fn leave_stream(&mut self) {
-        if self.group.move_stream(self.now) {
-            self.reached.count("moves", 1);
-        }
+        self.act();
+        let has_stream = self.stream.is_some() && !self.group.is_empty();
+        assert_eq!(self.group.move_stream(self.now), has_stream);
+        self.reached.count("moves", u64::from(has_stream));
     }
 
     fn read(&mut self) {
@@ -676,6 +677,25 @@ fn distant_watchers_move_to_a_separate_stream() {
             .count();
         assert_eq!(created, if distance.is_some() { 1 } else { 2 }, "{start:?}");
     }
+}
+
+#[test]
+fn reads_that_keep_failing_are_repeated_after_a_pause() {
+    let now = Instant::now();
+    let mut group = new_group();
+    add_watcher(&mut group, 0, StartPoint::Now, now);
+    group.opened(Endpoint::parse("a:1").unwrap(), now);
+
+    let mut reads = 0;
+    while let Some(action) = group.next_action() {
+        if let Action::Read { number, .. } = action {
+            reads += 1;
+            assert!(reads <= 2, "only the first retry may follow at once");
+            group.handle_read_failure(number, &Error::new(ErrorKind::Unavailable), now);
+            group.tick(now);
+        }
+    }
+    assert!(reads > 0 && group.wake_at() > Some(now));
 }
 
 fn new_group() -> WatcherGroup {
