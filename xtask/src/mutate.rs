@@ -10,7 +10,7 @@ use crate::{cargo, machine, native};
 
 pub(crate) const USAGE: &str = "[AREA] [-- FLAG...]
 
-Needs cargo-mutants and cargo-nextest. Fails if a change passes the tests. Each change takes up to a minute.
+Needs cargo-mutants and cargo-nextest. Fails if a change passes the tests. A change takes from seconds to minutes.
 
   AREA  watch, mvcc, client, log or move; all of them by default
   FLAG  Goes to cargo-mutants: `--shard 3/20` takes every 20th change, and `--in-diff FILE` those in a diff";
