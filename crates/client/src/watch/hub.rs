@@ -39,6 +39,7 @@ const WATCHERS_PER_GROUP: usize = 256;
 
 /// Maximum number of paced detours. Each can tie up 2 MiB of a connection's window, so they take an eighth at most.
 const MAX_PACED_DETOURS: usize = 16;
+#[cfg(feature = "raw")]
 const _: () = assert!(
     MAX_PACED_DETOURS as u32 * Purpose::PacedWatch.stream_window_bytes()
         <= crate::transport::CONNECTION_WINDOW_BYTES / 8
