@@ -123,7 +123,11 @@ impl Area {
         let mut mutants = cargo::cargo();
         mutants.args(["mutants", "--package", self.package]);
         // Unlike libtest, nextest stops at the first test that fails.
-        mutants.args(["--test-tool=nextest", "--sharding=round-robin"]);
+        mutants.arg("--test-tool=nextest");
+        // By default, a shard would have the changes of only a few files.
+        if flags.iter().any(|flag| flag == "--shard") {
+            mutants.arg("--sharding=round-robin");
+        }
         mutants.args(prefixed("--file=", self.files));
         mutants.args(prefixed("--exclude=", self.except));
         mutants.args(prefixed("--cargo-arg=", self.build));
