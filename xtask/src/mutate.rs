@@ -21,7 +21,7 @@ struct Area {
     package: &'static str,
     /// Globs, relative to the workspace.
     files: &'static [&'static str],
-    /// Files among those that only report what the others do.
+    /// Globs of files to leave out, because their code only reports or checks, and can't lose anything.
     except: &'static [&'static str],
     /// Flags of cargo that select the features and the test programs.
     build: &'static [&'static str],
@@ -124,7 +124,7 @@ impl Area {
         mutants.args(["mutants", "--package", self.package]);
         // Unlike libtest, nextest stops at the first test that fails.
         mutants.arg("--test-tool=nextest");
-        // By default, a shard would have the changes of only a few files.
+        // By default, a shard consists of consecutive changes, so the sample would cover only a few files.
         if flags.iter().any(|flag| flag == "--shard") {
             mutants.arg("--sharding=round-robin");
         }

@@ -412,7 +412,7 @@ pub(crate) fn entry_up_to_last_event(events: Vec<Event>) -> Relayed {
 
 /// Applies changes to the local store. Retries if the outcome is unknown, since applying them twice is harmless.
 pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
-    // Once it is in the log, such a change would halt the member at every start.
+    // Check before writing to the log, where an impossible change would halt the member at every start.
     if let Some(event) = changes
         .events
         .iter()

@@ -22,7 +22,7 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Creates an empty store, whose items have about `response_bytes` of events.
+    /// Creates an empty origin. Its watches yield about `response_bytes` of events at a time.
     pub(crate) fn new(response_bytes: usize) -> Origin {
         let store = open(&Disk::new());
         Origin {

@@ -83,7 +83,7 @@ pub(crate) struct Run {
     oldest_known_revision: i64,
 }
 
-/// What a store keeps of its compacted history, and of a commit's tombstones.
+/// Limits on how much compacted history a store keeps, and on the tombstones in a commit.
 #[derive(Clone, Copy)]
 pub(crate) struct Keeps {
     pub(crate) tombstone_bytes: usize,
@@ -196,7 +196,8 @@ impl Run {
         run
     }
 
-    /// Makes the store a copy, whose streams can get every event from its origin. Call this before anything else.
+    /// Makes the store a copy of `origin`, from which streams then get the events that the store lacks. Call this
+    /// before any write or client, since the origin would miss those.
     pub(crate) fn copy(&mut self, origin: Origin) {
         let origin = Arc::new(origin);
         self.stream_options.source = Some(origin.clone());
@@ -360,7 +361,7 @@ impl Run {
             return true;
         }
 
-        // Whatever a stream does although nothing has woken it, it would never do in a real server.
+        // A real server runs an idle stream only after a wake-up. Without one, the stream must have nothing to do.
         let was_woken = this
             .sleep
             .take()

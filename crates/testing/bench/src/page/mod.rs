@@ -218,7 +218,7 @@ pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
         .map(|(_, name)| *name)
 }
 
-/// How Stentor compares with etcd in a figure.
+/// The result of comparing one of Stentor's figures with that of etcd.
 #[derive(Clone, Copy, PartialEq)]
 enum Verdict {
     Worse,
