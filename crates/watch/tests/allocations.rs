@@ -40,16 +40,7 @@ fn delivery_does_not_allocate_per_watcher() {
 
 /// Counts the allocations from the commit of an event to its delivery to all watchers.
 fn allocations_of_an_event(watchers: usize) -> u64 {
-    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
-    let hub = Hub::new(&store, Default::default());
-    let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    for _ in 0..watchers {
-        stream.create(WatchCreateRequest {
-            key: "k".into(),
-            ..Default::default()
-        });
-    }
-
+    let (store, mut stream) = watched_store(watchers);
     let mut outbox = CountingOutbox::default();
     deliver(&mut stream, &mut outbox);
     let put = PutRequest {
@@ -73,13 +64,7 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
 
 #[test]
 fn an_idle_stream_keeps_nothing_of_its_last_response() {
-    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
-    let hub = Hub::new(&store, Default::default());
-    let mut stream = WatchStream::open(&hub, StreamOptions::default());
-    stream.create(WatchCreateRequest {
-        key: "k".into(),
-        ..Default::default()
-    });
+    let (store, mut stream) = watched_store(1);
     let mut outbox = CountingOutbox::default();
     deliver(&mut stream, &mut outbox);
 
@@ -169,6 +154,20 @@ fn the_hub_counts_what_catching_up_leaves_in_memory() {
             "{what} leaves {allocated} bytes allocated, but {counted} are counted"
         );
     }
+}
+
+/// Returns an empty store, and a stream with this many watchers of the key `k`.
+fn watched_store(watchers: usize) -> (Arc<Store>, WatchStream) {
+    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
+    let hub = Hub::new(&store, Default::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    for _ in 0..watchers {
+        stream.create(WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+    }
+    (store, stream)
 }
 
 fn deliver(stream: &mut WatchStream, outbox: &mut CountingOutbox) {
