@@ -39,7 +39,7 @@ pub(crate) fn apply(group: &mut ApplyGroup<'_>, relayed: &Relayed) -> Result<App
     }
 
     let newest = Revision::new(relayed.revision)
-        .ok_or_else(|| Error::bug("a relayed revision is negative"))?;
+        .ok_or_else(|| Error::inconsistent("a relayed revision is negative"))?;
     group.copy_changes(&relayed.events, newest)?;
 
     if let Some(listed_at) = Revision::new(relayed.compacted)
@@ -57,12 +57,10 @@ pub(crate) fn apply(group: &mut ApplyGroup<'_>, relayed: &Relayed) -> Result<App
     Ok(ApplyResponse::Relayed(group.revision()))
 }
 
-/// Marks an empty store as a relay.
-fn become_relay(group: &mut ApplyGroup<'_>) -> Result<(), Error> {
+/// Marks an empty store as a relay. A store with keys or leases of its own refuses, and stays as it is.
+fn become_relay(group: &mut ApplyGroup<'_>) -> Result<(), EtcdError> {
     if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
-        return Err(Error::bug(
-            "a store with keys of its own can't become a relay",
-        ));
+        return Err(EtcdError::Corrupt);
     }
 
     group.extension.is_relay = true;

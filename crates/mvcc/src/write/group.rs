@@ -256,7 +256,7 @@ impl<E: Extension> Group<'_, E> {
     /// skipped, so repeating a call has no effect. Afterwards the store's revision is at least `newest`.
     ///
     /// # Errors
-    /// Returns [`Error::Bug`] if the changes are out of order, and [`Error::Inconsistent`] if one is
+    /// Returns [`Error::Inconsistent`] if the changes are out of order, or if one is
     /// [impossible](check::is_possible_change).
     pub fn copy_changes(&mut self, changes: &[Event], newest: Revision) -> Result<(), Error> {
         let known_revision = self.revision;
@@ -279,7 +279,7 @@ impl<E: Extension> Group<'_, E> {
                 let detail = format!(
                     "a copied change of revision {revision} comes after {last}, up to {newest}"
                 );
-                return Err(Error::bug(detail));
+                return Err(Error::inconsistent(detail));
             }
 
             last = if revision == last.revision {
@@ -703,7 +703,7 @@ impl<E: Extension> Group<'_, E> {
 
 fn copied_revision(number: i64) -> Result<Revision, Error> {
     Revision::new(number)
-        .ok_or_else(|| Error::bug(format!("a copied change has the revision {number}")))
+        .ok_or_else(|| Error::inconsistent(format!("a copied change has the revision {number}")))
 }
 
 /// State before a transaction that may have to be rolled back.

@@ -9,6 +9,7 @@ use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetU
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
 use crate::model::revision;
@@ -187,6 +188,30 @@ fn impossible_changes_are_not_copied() {
         assert!(
             matches!(copied, Err(stentor_mvcc::Error::Inconsistent { .. })),
             "{key:?}, created at {create_revision}, version {version}: {copied:?}"
+        );
+        assert_eq!(store.view().revision(), revision(1));
+    }
+}
+
+#[test]
+fn changes_that_are_out_of_order_are_not_copied() {
+    let store = with_keys(0);
+    let delete = |mod_revision| Event {
+        r#type: EventType::Delete.into(),
+        kv: Some(KeyValue {
+            key: "k".into(),
+            mod_revision,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+
+    for revisions in [[3, 2], [2, 4], [2, -1]] {
+        let events = revisions.map(delete);
+        let copied = store.write(|group| group.copy_changes(&events, revision(3)));
+        assert!(
+            matches!(copied, Err(stentor_mvcc::Error::Inconsistent { .. })),
+            "{revisions:?}: {copied:?}"
         );
         assert_eq!(store.view().revision(), revision(1));
     }

@@ -299,3 +299,24 @@ fn a_relay_refuses_changes_of_its_own() {
     assert!(restored.is_relay());
     assert_eq!(pairs(&restored, 0), pairs(&relay.view(), 0));
 }
+
+#[test]
+fn a_store_with_keys_of_its_own_does_not_become_a_relay() {
+    let store = open(&Disk::new());
+    let put = PutRequest {
+        key: "k".into(),
+        ..PutRequest::default()
+    };
+    store.execute(Op::Put(put)).unwrap();
+
+    let relayed = Relayed {
+        revision: 9,
+        ..Relayed::default()
+    };
+    assert!(matches!(
+        store.execute(Op::Relayed(relayed)),
+        Err(stentor_mvcc::Error::Refused(EtcdError::Corrupt))
+    ));
+    assert!(!store.view().is_relay());
+    assert_eq!(store.view().revision(), revision(2));
+}

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{
     TxnRequest, compare, request_op,
 };
 use stentor_proto::log_entry::{self, ProposalId};
-use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
 use stentor_state::{Alarm, StateView};
 
 use super::store;
@@ -54,8 +54,6 @@ fn passes(entry: &LogEntry) -> bool {
         Some(Op::Txn(txn)) => check::txn(txn, check::MAX_TXN_OPS).is_ok(),
         // The server has chosen an id and raised the TTL.
         Some(Op::LeaseGrant(grant)) => grant.id != 0 && grant.ttl > 0,
-        // Only a relay proposes this, and the store here has keys of its own.
-        Some(Op::Relayed(_)) => false,
         // This skips revisions.
         Some(Op::BeginLineage(begin)) => begin.bump_unix_ms.is_none(),
         _ => true,
@@ -198,6 +196,10 @@ fn samples() -> Vec<Vec<u8>> {
                 id: 77,
                 remaining_ttl: 30,
             }],
+        }),
+        Op::Relayed(Relayed {
+            revision: 100,
+            ..Relayed::default()
         }),
         store::alarm(),
         Op::Alarm(AlarmRequest {
