@@ -77,7 +77,7 @@ const AREAS: &[Area] = &[
         package: "stentor-server",
         files: &["crates/server/src/migration/agreement.rs"],
         except: &[],
-        build: &["--lib", "--no-default-features"],
+        build: &["--lib", "--no-default-features", "--features=rocksdb"],
         tests: &["migration::"],
     },
 ];
