@@ -639,6 +639,33 @@ mod tests {
     }
 
     #[test]
+    fn a_measurement_stops_at_its_budget() {
+        let store = empty_store();
+        let first = ChangeId::from(store.view().revision().next());
+        for _ in 0..10 {
+            put_key(&store, "k", 10_000);
+        }
+        let view = store.view();
+        let last = ChangeId::from(view.revision());
+        let measurement = Measurement {
+            watcher: WatcherKey {
+                slot: 0,
+                generation: 0,
+            },
+            next: first,
+            events: None,
+        };
+        let options = WatcherOptions::default();
+
+        // Changes that the watcher doesn't want have to be read too.
+        for key in ["k", "z"] {
+            let span = Span::of(&KeyInterval::key(key));
+            let measured = measure(&view, measurement, &span, options, last, 25_000).unwrap();
+            assert_eq!(measured.next.revision.get(), first.revision.get() + 3);
+        }
+    }
+
+    #[test]
     fn previous_pairs_are_read_until_there_are_enough() {
         let store = empty_store();
         for n in 0..40 {

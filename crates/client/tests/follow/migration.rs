@@ -84,6 +84,11 @@ async fn a_position_continues_only_within_the_migrated_history() {
         assert!(started.elapsed() < Duration::from_secs(2));
     }
 
+    // The new cluster is the right one, so the program isn't told that it has to wait for the old one.
+    let mut follow = resume(&new.client(), &last);
+    next(&mut follow).await;
+    assert!(follow.status().last_error.is_none());
+
     let trial = new.restored_as(3).await;
     assert_refused(resume(&trial.client(), &last), ErrorKind::OtherCluster).await;
 }

@@ -199,7 +199,15 @@ mod tests {
             NextStep::Copy(ImportSummary { state, .. }) => {
                 histories[voter].push(VoterStatus::Waiting(ImportSummary { state, ..own }));
             }
-            NextStep::Start { cluster_id, .. } => histories[voter].push(running(cluster_id)),
+            NextStep::Start { cluster_id, .. } => {
+                // A voter that runs no longer offers its import, so nobody may still need it.
+                for history in histories.iter() {
+                    if let Some(VoterStatus::Waiting(other)) = history.last() {
+                        assert_eq!(other.state, own.state, "a voter is left behind");
+                    }
+                }
+                histories[voter].push(running(cluster_id));
+            }
             NextStep::Wait(_) => {}
         }
     }
@@ -256,12 +264,13 @@ mod tests {
             lost: vec![2],
             ..summary(1, 10, 100)
         };
-        for status in [
-            VoterStatus::Waiting(lost.clone()),
-            VoterStatus::Etcd,
-            running(7),
+        for (status, blocker) in [
+            (VoterStatus::Waiting(lost.clone()), Blocker::NotLost),
+            (VoterStatus::Etcd, Blocker::RunsEtcd),
+            (running(7), Blocker::OtherCluster(7)),
         ] {
-            assert!(matches!(next_step(&own, &[(2, status)]), NextStep::Wait(_)));
+            let step = next_step(&own, &[(2, status)]);
+            assert_eq!(step, NextStep::Wait(vec![(2, blocker)]));
         }
 
         let NextStep::Start { cluster_id, .. } = next_step(&own, &[(2, silent())]) else {
@@ -271,6 +280,14 @@ mod tests {
             next_step(&lost, &[(1, running(cluster_id))]),
             NextStep::Wait(vec![(1, Blocker::OtherCluster(cluster_id))])
         );
+    }
+
+    #[test]
+    fn the_loss_of_any_voter_changes_the_id_of_the_cluster() {
+        let own = summary(1, 10, 100);
+        for lost in 2..256 {
+            assert_ne!(cluster_id(&own, &[lost]), cluster_id(&own, &[]), "{lost}");
+        }
     }
 
     #[test]

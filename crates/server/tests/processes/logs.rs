@@ -59,6 +59,22 @@ async fn history_that_takes_half_of_the_quota_causes_a_warning() {
 }
 
 #[tokio::test]
+async fn only_an_unusable_end_marker_causes_a_warning() {
+    const WARNING: &str = "can't check that the log is the newest one";
+    let mut server = unstarted(&[]);
+    for _ in 0..2 {
+        server.restart().unwrap();
+        stop(&mut server).await;
+        assert_eq!(server.logged(WARNING), 0, "{}", server.log());
+    }
+
+    fs::write(server.data_dir().join("member/log.end"), "unreadable").unwrap();
+    server.restart().unwrap();
+    stop(&mut server).await;
+    assert_eq!(server.logged(WARNING), 1, "{}", server.log());
+}
+
+#[tokio::test]
 async fn log_files_are_reopened_on_sighup() {
     let mut server = unstarted(&[]);
     let [log, moved, audit, moved_audit] =

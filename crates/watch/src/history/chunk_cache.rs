@@ -141,4 +141,13 @@ mod tests {
         assert_eq!(cache.bytes(), limit);
         assert!(cache.get(first, None).is_none());
     }
+
+    #[test]
+    fn the_newest_chunk_stays_even_beyond_the_limit_unless_the_cache_is_off() {
+        for (limit, stays) in [(1, true), (0, false)] {
+            let cache = ChunkCache::new(limit);
+            cache.insert(chunk(Revision::FIRST));
+            assert_eq!(cache.get(Revision::FIRST, None).is_some(), stays);
+        }
+    }
 }

@@ -65,3 +65,26 @@ fn event_of(record: &Record) -> Result<Event, ReadFailure> {
         prev_kv: None,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use stentor_proto::KeyInterval;
+
+    use super::*;
+    use crate::tests::{at, empty_store, put_key};
+
+    #[test]
+    fn a_page_holds_no_value_that_exceeds_a_response() {
+        for (value_bytes, events, large) in [(100, 1, 0), (2_000, 0, 1)] {
+            let store = empty_store();
+            put_key(&store, "k", value_bytes);
+            put_key(&store, "other", 0);
+            store.compact(at(3)).unwrap();
+
+            let gap = Gap::new(KeyInterval::key("k"), at(2)..at(3));
+            let options = WatcherOptions::default();
+            let page = NetChangesPage::read(&store.view(), gap, options, 1_000, 1_000).unwrap();
+            assert_eq!((page.events.len(), page.large.len()), (events, large));
+        }
+    }
+}

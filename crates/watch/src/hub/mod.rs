@@ -780,6 +780,12 @@ mod tests {
             .map(|note| (note.watch_id, note.header.unwrap().revision))
             .collect();
         assert_eq!(notes, [(-1, 5)]);
+
+        // A later stream can get the same id, and must not inherit the wake-up.
+        await_progress(&mut stream, 1_000_000);
+        assert_eq!(hub.scheduled_wakes.len(), 1);
+        drop(stream);
+        assert_eq!(hub.scheduled_wakes.len(), 0);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use stentor_watch::engine::{ChangesRead, HubOptions, StreamOptions, WatchStream}
 
 use crate::model::Write;
 use crate::requests::{from, key, range};
-use crate::run::Run;
+use crate::run::{Run, header_of};
 
 const AGENTS: u64 = 300;
 
@@ -54,6 +54,21 @@ fn quiet_watchers_read_nothing() {
     }
     assert_eq!(changes_read(&mut run), ChangesRead::default());
     assert_eq!(run.reached.reads, 0);
+}
+
+#[test]
+fn the_response_that_completes_a_replay_names_the_newest_revision() {
+    for mut run in [Run::plain(), Run::forgetful()] {
+        for name in ["k", "other", "other"] {
+            run.put(name, "v");
+        }
+        let client = connect(&mut run, from(1, key("k")));
+        assert!(run.response(client).unwrap().created);
+
+        let replay = run.response(client).unwrap();
+        assert_eq!(replay.events.len(), 1);
+        assert_eq!(header_of(&replay), run.log.revision);
+    }
 }
 
 #[test]

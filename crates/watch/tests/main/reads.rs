@@ -626,7 +626,7 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
         }
     });
 
-    let [unlimited, limited] = [usize::MAX, 20].map(|max_bytes| {
+    let [unlimited, limited, without_room] = [usize::MAX, 20, 0].map(|max_bytes| {
         let parts = stream.fan_out(max_bytes);
         KEYS.map(|key| {
             parts
@@ -641,6 +641,7 @@ fn the_fan_out_of_a_key_is_the_number_of_its_events() {
         [0, 3, 0, 0, 0, 0, 0, 0, 0],
         "only the first range fits"
     );
+    assert_eq!(without_room, [FanOut::default(); KEYS.len()]);
 }
 
 #[test]

@@ -653,6 +653,7 @@ impl Run {
         let there: usize = self.clients.iter().map(|c| c.stream.len()).sum();
         assert_eq!(gauges.watchers(), there as u64);
         assert_eq!(gauges.streams, self.clients.len() as u64);
+        assert!(gauges.bytes >= self.hub.held_bytes());
 
         let ids: BTreeSet<_> = self.clients.iter().map(|c| c.stream.id()).collect();
         assert_eq!(ids.len(), self.clients.len());

@@ -218,3 +218,26 @@ fn a_watcher_that_overflows_within_a_response_of_etcd_is_paced() {
         assert_eq!(behind.group.backpressure().is_some(), is_paced);
     }
 }
+
+#[test]
+fn a_watcher_that_gets_paced_still_asks_for_its_fragments() {
+    // The hub gives out such a detour while too many others are paced.
+    let unpaced = Detour {
+        is_paced: false,
+        needs_fragments: true,
+    };
+    let mut behind = Behind::new(None);
+    let watcher = behind.group.watchers.get_mut(&0).unwrap();
+    watcher.set_detour(Some(unpaced));
+
+    behind.serve(ServerKind::Etcd);
+    behind.deliver(&[11, 12], true);
+    behind.deliver(&[13], true);
+    assert!(behind.reroute());
+
+    let both = Detour {
+        is_paced: true,
+        ..unpaced
+    };
+    assert_eq!(behind.group.detour(), Some(both));
+}
