@@ -278,6 +278,35 @@ fn long_lookups_continue_from_chunk_to_chunk() {
 }
 
 #[test]
+fn the_watchers_of_a_stream_do_not_evict_each_others_chunks() {
+    const WATCHERS: u64 = 8;
+    const CHANGES: u64 = 30;
+    let options = HubOptions {
+        recent_bytes: 0,
+        cache_bytes: 1 << 20,
+        ..HubOptions::default()
+    };
+    let mut run = Run::new(options, StreamOptions::default());
+
+    // The changes of each watcher fit into the cache, but those of all watchers don't.
+    let put = |n| Write::Put(format!("task/{n}/job"), "v".repeat(10_000));
+    for _ in 0..CHANGES {
+        run.write(&Vec::from_iter((0..WATCHERS).map(put)));
+    }
+    write_unrelated(&mut run);
+
+    let client = run.client();
+    for n in 0..WATCHERS {
+        run.create(client, from(1, agent(n)));
+    }
+    let read = changes_read(&mut run);
+    assert!(
+        read.scanned == 0 && read.looked_up < 2 * WATCHERS * CHANGES,
+        "{read:?}"
+    );
+}
+
+#[test]
 fn large_previous_values_are_read_once() {
     let mut run = Run::plain();
     run.put("large", &"v".repeat(900_000));
