@@ -115,7 +115,10 @@ fn act(run: &mut Run, random: &mut SmallRng, wild: bool, scale: usize) {
             let group: Vec<Vec<Write>> = (0..random.random_range(1..6))
                 .map(|_| writes(random, scale))
                 .collect();
-            run.write_group(&group);
+            let compact_at = random
+                .random_bool(0.05)
+                .then(|| run.log.revision - random.random_range(0..30));
+            run.write_group(&group, compact_at);
         }
         35..38 => {
             let request = create(run, random);

@@ -146,8 +146,11 @@ impl Client {
     }
 
     /// Waits for the idle stream, unless it has something to do already.
-    fn fall_asleep(&mut self) {
-        let sleep = Arc::new(Sleep::default());
+    fn fall_asleep(&mut self, compacted: i64) {
+        let sleep = Arc::new(Sleep {
+            is_over: AtomicBool::new(false),
+            compacted,
+        });
         let waker = Waker::from(sleep.clone());
         let changed = pin!(self.stream.changed()).poll(&mut Context::from_waker(&waker));
         self.sleep = changed.is_pending().then_some(sleep);
@@ -155,9 +158,10 @@ impl Client {
 }
 
 /// Records whether a task was woken.
-#[derive(Default)]
 struct Sleep {
     is_over: AtomicBool,
+    /// The compacted revision when the task began to wait.
+    compacted: i64,
 }
 
 impl Wake for Sleep {
@@ -281,13 +285,17 @@ impl Run {
         );
     }
 
-    /// Applies several transactions as a single commit, as happens under load.
-    pub(crate) fn write_group(&mut self, group: &[Vec<Write>]) {
+    /// Applies several transactions, and optionally a compaction, as a single commit. That happens under load.
+    pub(crate) fn write_group(&mut self, group: &[Vec<Write>], compact_at: Option<i64>) {
+        let compact_at = compact_at.filter(|revision| *revision > self.log.compacted());
         let responding = ResponseGuard::new(&self.store);
         let committed = self.store.write(|commit| {
             commit.begin(COMMIT_TIME, Responses::Awaited);
             for writes in group {
                 commit.txn(&txn_of(writes))?;
+            }
+            if let Some(revision) = compact_at {
+                commit.compact(Revision::new(revision).unwrap())?;
             }
             Ok(())
         });
@@ -297,6 +305,7 @@ impl Run {
         for writes in group {
             self.record(writes);
         }
+        self.log.compactions.extend(compact_at);
         assert_eq!(
             self.store.view().revision().get(),
             self.log.revision,
@@ -362,16 +371,19 @@ impl Run {
         }
 
         // A real server runs an idle stream only after a wake-up. Without one, the stream must have nothing to do.
-        let was_woken = this
-            .sleep
-            .take()
+        let sleep = this.sleep.take();
+        let was_woken = sleep
+            .as_ref()
             .map(|sleep| sleep.is_over.load(Ordering::Relaxed));
+        let was_compacted = sleep.is_some_and(|sleep| sleep.compacted < self.log.compacted());
         let next = this.stream.fill(this.connection.open());
         let response = this.connection.take();
         let got = response.is_some() || this.connection.has_moved();
         let has_worked = got || matches!(next, FillOutcome::Read(_));
+        // The progress notification after a compaction must not wait for a tick.
+        let may_wait = !was_compacted && this.may_be_periodic(response.as_ref());
         assert!(
-            !has_worked || was_woken != Some(false) || this.may_be_periodic(response.as_ref()),
+            !has_worked || was_woken != Some(false) || may_wait,
             "the stream was not woken for {response:?}"
         );
 
@@ -384,7 +396,7 @@ impl Run {
         match next {
             FillOutcome::Full | FillOutcome::More => {}
             FillOutcome::Idle => {
-                self.clients[client].fall_asleep();
+                self.clients[client].fall_asleep(self.log.compacted());
                 return got;
             }
             FillOutcome::Read(read) => {
