@@ -156,6 +156,25 @@ fn the_hub_counts_what_catching_up_leaves_in_memory() {
     }
 }
 
+#[test]
+fn a_hub_returns_the_memory_of_closed_streams() {
+    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
+    let hub = Hub::new(&store, HubOptions::default());
+
+    let info = allocation_counter::measure(|| {
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        for n in 0..50 * WATCHERS {
+            stream.create(WatchCreateRequest {
+                key: n.to_string().into(),
+                ..Default::default()
+            });
+        }
+        deliver(&mut stream, &mut CountingOutbox::default());
+    });
+
+    assert!(info.bytes_current < info.bytes_max as i64 / 50, "{info:?}");
+}
+
 /// Returns an empty store, and a stream with this many watchers of the key `k`.
 fn watched_store(watchers: usize) -> (Arc<Store>, WatchStream) {
     let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
