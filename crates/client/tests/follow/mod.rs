@@ -225,6 +225,31 @@ async fn subscribers_spread_their_lists() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn subscribers_of_many_keys_spread_their_lists_further() {
+    let server = TestServer::with_flags(LIKE_ETCD).await;
+    let client = server.client();
+    client.put_all(numbered(15_000)).await.unwrap();
+    let mut follows = Vec::from_iter((0..10).map(|_| client.follow(KeyRange::all())));
+    for follow in &mut follows {
+        until_mark(follow).await;
+    }
+
+    server.network.disconnect();
+    play(&server, "-00000 z=1 compact").await;
+    server.network.join(server.port());
+
+    let ends = follows.iter_mut().map(async |follow| {
+        assert_eq!(next(follow).await, "gap -00000 z=1");
+        tokio::time::Instant::now()
+    });
+    let mut ends = futures_util::future::join_all(ends).await;
+    ends.sort();
+    // With few keys, all lists would begin within one second.
+    let spread = ends[ends.len() - 1] - ends[0];
+    assert!(spread > Duration::from_secs(1), "{spread:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn refusals_are_reported_and_lose_nothing() {
     let server = TestServer::start().await;
     let is_refused = Arc::new(AtomicBool::new(false));

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use stentor_harness::process::{READY, Server, Signal, free_port};
 
-use super::{http_get, kv, stop, unstarted};
+use super::{http_get, kv, start, stop, unstarted};
 use crate::harness::{TIMEOUT, put};
 
 /// Waits until a file contains a text.
@@ -68,10 +68,17 @@ async fn only_an_unusable_end_marker_causes_a_warning() {
         assert_eq!(server.logged(WARNING), 0, "{}", server.log());
     }
 
-    fs::write(server.data_dir().join("member/log.end"), "unreadable").unwrap();
-    server.restart().unwrap();
-    stop(&mut server).await;
-    assert_eq!(server.logged(WARNING), 1, "{}", server.log());
+    let marker_of = |server: &Server| server.data_dir().join("member/log.end");
+    let mut other = start(&[]);
+    stop(&mut other).await;
+    let of_another_log = fs::read(marker_of(&other)).unwrap();
+
+    for marker in [b"unreadable".to_vec(), of_another_log] {
+        fs::write(marker_of(&server), marker).unwrap();
+        server.restart().unwrap();
+        stop(&mut server).await;
+        assert_eq!(server.logged(WARNING), 1, "{}", server.log());
+    }
 }
 
 #[tokio::test]

@@ -241,3 +241,16 @@ fn a_watcher_that_gets_paced_still_asks_for_its_fragments() {
     };
     assert_eq!(behind.group.detour(), Some(both));
 }
+
+#[test]
+fn only_a_break_within_a_revision_counts_as_tearing_it() {
+    for is_fragment in [false, true] {
+        let mut behind = Behind::new(Some(true));
+        behind.serve(ServerKind::Etcd);
+        behind.deliver(&[11], is_fragment);
+
+        let error = Error::new(ErrorKind::Unavailable);
+        behind.group.handle_break(error, behind.now, behind.now);
+        assert_eq!(behind.group.counters.torn_revisions, u64::from(is_fragment));
+    }
+}
