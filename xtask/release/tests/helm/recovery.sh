@@ -53,9 +53,11 @@ all_have kept
 
 step "A rollback doesn't bring back the data from before the restore"
 has_generation() { [[ $(k get statefulset stentor -o 'jsonpath={.metadata.annotations.stentor/data-generation}') == "$1" ]]; }
+# After a change of the release, the StatefulSet may have deleted a pod already.
+restart_members() { k delete pod --ignore-not-found "${members[@]}"; }
 roll_back() {
     helm -n db rollback stentor
-    k delete pod "${members[@]}"
+    restart_members
 }
 roll_back
 has_generation 2 || fail "the rollback has changed nothing"
@@ -69,7 +71,7 @@ all_have mistake
 step "A restore that has never served is abandoned by a rollback"
 k exec -i stentor-0 -- stentorctl snapshot restore - --data-dir /var/lib/stentor/data-4 <backup.snap
 upgrade --set dataGeneration=4
-k delete pod "${members[@]}"
+restart_members
 poll 120 has_logged stentor-0 "no leader"
 roll_back
 all_have mistake
