@@ -244,7 +244,7 @@ async fn subscribers_of_many_keys_spread_their_lists_further() {
     });
     let mut ends = futures_util::future::join_all(ends).await;
     ends.sort();
-    // With few keys, all lists would begin within one second.
+    // If the delay didn't grow with the number of keys, all lists would begin within one second.
     let spread = ends[ends.len() - 1] - ends[0];
     assert!(spread > Duration::from_secs(1), "{spread:?}");
 }

@@ -57,7 +57,7 @@ pub(crate) fn apply(group: &mut ApplyGroup<'_>, relayed: &Relayed) -> Result<App
     Ok(ApplyResponse::Relayed(group.revision()))
 }
 
-/// Marks an empty store as a relay. A store with keys or leases of its own refuses, and stays as it is.
+/// Marks an empty store as a relay. Returns an error, and changes nothing, if the store has keys or leases.
 fn become_relay(group: &mut ApplyGroup<'_>) -> Result<(), EtcdError> {
     if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
         return Err(EtcdError::Corrupt);

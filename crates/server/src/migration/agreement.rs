@@ -200,7 +200,7 @@ mod tests {
                 histories[voter].push(VoterStatus::Waiting(ImportSummary { state, ..own }));
             }
             NextStep::Start { cluster_id, .. } => {
-                // A voter that runs no longer offers its import, so nobody may still need it.
+                // After its start, a voter stops offering its import. So all waiting voters must have a copy by now.
                 for history in histories.iter() {
                     if let Some(VoterStatus::Waiting(other)) = history.last() {
                         assert_eq!(other.state, own.state, "a voter is left behind");

@@ -288,7 +288,7 @@ fn the_watchers_of_a_stream_do_not_evict_each_others_chunks() {
     };
     let mut run = Run::new(options, StreamOptions::default());
 
-    // The changes of each watcher fit into the cache, but those of all watchers don't.
+    // The cache has room for the changes of one watcher, but not for the changes of all watchers.
     let put = |n| Write::Put(format!("task/{n}/job"), "v".repeat(10_000));
     for _ in 0..CHANGES {
         run.write(&Vec::from_iter((0..WATCHERS).map(put)));
