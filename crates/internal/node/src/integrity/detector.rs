@@ -130,6 +130,9 @@ pub(crate) struct FaultDetector {
     reports: BTreeMap<u64, PeerReport>,
     /// The members whose last report is [`Evidence::Empty`] instead.
     empty_members: BTreeSet<u64>,
+    /// The members that were missing data when this member lost its leader, and haven't reported since. That leader may
+    /// have repaired them.
+    maybe_repaired: BTreeSet<u64>,
     /// True once this member has taken part in a term with a leader.
     has_joined: bool,
     /// Remaining ticks in which only the newest log gets this member's vote; see [`HEAD_START_TIMEOUTS`].
@@ -167,20 +170,13 @@ impl FaultDetector {
             Evidence::Checksums(_, Tally::Disputed(voters)) => self.dispute = Some(voters),
             Evidence::Checksums(_, Tally::Confirmed) => self.dispute = None,
             Evidence::Checksums(_, Tally::Open) | Evidence::Hashes(..) => {}
-            Evidence::Local(own_state) => {
-                self.has_joined |=
-                    own_state.leader.is_some() && own_state.committed.term == own_state.term;
-                self.own_state = own_state;
-            }
+            Evidence::Local(own_state) => self.set_own_state(own_state),
             Evidence::Report(peer, report) => self.add_report(peer, report),
             Evidence::Empty(peer) => {
-                self.reports.remove(&peer);
+                self.forget(peer);
                 self.empty_members.insert(peer);
             }
-            Evidence::Unreachable(peer) => {
-                self.reports.remove(&peer);
-                self.empty_members.remove(&peer);
-            }
+            Evidence::Unreachable(peer) => self.forget(peer),
             Evidence::MinVotePositionStored => {
                 if let Some(loss) = self.loss.take() {
                     self.repaired_loss = loss.index;
@@ -207,6 +203,27 @@ impl FaultDetector {
         self.set_damage(Damage::Diverged { what, majority });
     }
 
+    fn set_own_state(&mut self, own_state: ReplicaState) {
+        if self.own_state.leader.is_some() && own_state.leader.is_none() {
+            let incomplete = self
+                .reports
+                .iter()
+                .filter(|(_, peer)| peer.is_missing_data())
+                .map(|(id, _)| id);
+            self.maybe_repaired = incomplete.chain(&self.empty_members).copied().collect();
+        }
+
+        self.has_joined |= own_state.leader.is_some() && own_state.committed.term == own_state.term;
+        self.own_state = own_state;
+    }
+
+    /// Discards what a member has reported.
+    fn forget(&mut self, peer: u64) {
+        self.reports.remove(&peer);
+        self.empty_members.remove(&peer);
+        self.maybe_repaired.remove(&peer);
+    }
+
     fn add_report(&mut self, peer: u64, report: PeerReport) {
         if self.reveals_new_loss(peer, &report) {
             self.loss = Some(Loss {
@@ -218,7 +235,7 @@ impl FaultDetector {
             self.empty_members.clear();
         }
 
-        self.empty_members.remove(&peer);
+        self.forget(peer);
         self.reports.insert(peer, report);
 
         if let Some(leader) = self.leader_of_other_history() {
@@ -331,9 +348,10 @@ impl FaultDetector {
             return false;
         }
 
-        self.voters()
-            .iter()
-            .all(|voter| self.has_reported_log(*voter) || self.empty_members.contains(voter))
+        self.voters().iter().all(|voter| {
+            let has_reported = self.has_reported_log(*voter) || self.empty_members.contains(voter);
+            has_reported && !self.maybe_repaired.contains(voter)
+        })
     }
 
     /// Returns upper bounds for what this outdated member may have promised, if all voters have reported and there is
@@ -379,6 +397,10 @@ impl FaultDetector {
 
     /// Returns whether a voter, which may be this member, is known to be outdated or empty.
     fn is_missing_data(&self, voter: u64) -> bool {
+        if self.maybe_repaired.contains(&voter) {
+            return false;
+        }
+
         match self.reports.get(&voter) {
             Some(peer) => peer.is_missing_data() && !peer.conflicts,
             None if self.empty_members.contains(&voter) => self.has_all_reports(),

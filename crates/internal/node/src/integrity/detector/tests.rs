@@ -225,6 +225,39 @@ fn an_empty_voter_has_reported_and_has_lost_its_writes() {
 }
 
 #[test]
+fn a_loss_that_the_last_leader_may_have_repaired_counts_only_if_it_is_reported_again() {
+    let losses: [fn(u64) -> Evidence; 3] = [
+        Evidence::Empty,
+        |id| {
+            let mut outdated = report(5, None);
+            outdated.is_outdated = true;
+            Evidence::Report(id, outdated)
+        },
+        |id| {
+            let mut catching_up = report(5, None);
+            catching_up.replica.min_vote_index = 10;
+            Evidence::Report(id, catching_up)
+        },
+    ];
+
+    for first_loss in losses {
+        // Two empty voters of three never count as a loss, since their disks may just be unmounted.
+        for second_loss in &losses[1..] {
+            let mut detector = detector(Some(3), [(3, report(10, Some(3)))]);
+            detector.observe(first_loss(2));
+            detector.observe(Evidence::Local(replica(10, None)));
+            detector.observe(second_loss(3));
+            assert!(!detector.has_lost_writes(), "{detector:?}");
+            // No outdated member may take part again before this one knows whether writes are lost.
+            assert!(!detector.has_all_reports() && detector.needs_reports());
+
+            detector.observe(first_loss(2));
+            assert!(detector.has_lost_writes() && detector.has_all_reports());
+        }
+    }
+}
+
+#[test]
 fn nothing_is_given_up_while_most_voters_are_empty_or_intact() {
     let mut intact = detector(None, [(2, report(20, None))]);
     intact.observe(Evidence::Empty(3));
