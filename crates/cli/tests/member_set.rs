@@ -1,6 +1,7 @@
 //! `member set` changes the size of a running cluster.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use stentor_harness::process::{READY, Run, Server};
 use stentor_harness::programs;
@@ -145,13 +146,21 @@ async fn a_removed_member_returns_only_when_it_is_meant_to() {
         returned.wait_for_log(READY).unwrap();
         assert_has_data(returned);
 
-        let entries = fs::read_dir(returned.data_dir()).unwrap();
-        let old_stores = entries
-            .map(Result::unwrap)
-            .filter(|entry| entry.file_name().to_string_lossy().starts_with("removed."))
-            .filter(|entry| entry.path().join("member/store").is_dir());
-        assert_eq!(old_stores.count(), 1);
+        let kept = folders(&returned.data_dir(), "removed.");
+        assert_eq!(kept.len(), 1, "{kept:?}");
+        // A member that started after the first election has received its store, which then has a longer name.
+        assert_eq!(folders(&kept[0].join("member"), "store").len(), 1);
     }
+}
+
+/// Returns the folders in `parent` whose names start with `prefix`.
+fn folders(parent: &Path, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(parent).unwrap().map(Result::unwrap);
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir())
+        .collect()
 }
 
 #[test]

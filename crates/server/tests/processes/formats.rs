@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use stentor_client::{Client, Follow, KeyRange, Position, Update};
 use stentor_harness::auth;
-use stentor_harness::process::{Running, Server, ctl_command, to_text};
+use stentor_harness::process::{Running, Server, ctl_command, free_url, to_text};
 use stentor_harness::programs;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::etcdserverpb::LeaseGrantRequest;
@@ -21,7 +21,7 @@ use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_state::StateStore;
 use stentor_state::version::SUPPORTED;
 
-use super::{channel, http, kv, retry, start, stop, unstarted};
+use super::{channel, http, kv, retry, stop, unstarted};
 use crate::harness::get;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/formats");
@@ -68,9 +68,21 @@ fn pack(server: &Server, fixture: &Path, other_files: &[&str]) {
     .unwrap();
 }
 
-/// Returns a server with the files of a fixture, without starting it.
+/// Creates a member for the fixtures of Raft. Since their cluster has a learner, the member can't start without its port
+/// for peers, and another test may hold the default port.
+fn raft_member() -> Server {
+    let mut server = unstarted(FLAGS);
+    let listen = format!("--listen-peer-urls={}", free_url());
+    server.flags.push(listen);
+    server
+}
+
+/// Returns a member with the files of a fixture of Raft, without starting it.
 fn unpack(fixture: &Path) -> Server {
-    let server = unstarted(FLAGS);
+    with_files(raft_member(), fixture)
+}
+
+fn with_files(server: Server, fixture: &Path) -> Server {
     let mut tar = Command::new("tar");
     tar.current_dir(server.path(""));
     run(tar.args(["--no-same-owner", "-xzf"]).arg(fixture)).unwrap();
@@ -181,7 +193,8 @@ fn open_store(server: &Server) -> StateStore {
 
 /// Writes the data directory of a killed member, its snapshot, and a directory that is prepared to restore that.
 async fn write_fixture(fixture: &Path) {
-    let mut server = start(FLAGS);
+    let mut server = raft_member();
+    server.restart().unwrap();
     fill(&server).await;
     ctl(
         &server,

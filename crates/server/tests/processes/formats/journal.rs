@@ -14,10 +14,10 @@ use super::newer::{
 };
 use super::{
     FLAGS, check_with_archive, check_without_archive, ctl, fill, fixture, pack, should_update,
-    unpack,
+    unpack, with_files,
 };
 use crate::journal::{journal, member, postgres};
-use crate::stop;
+use crate::{stop, unstarted};
 
 /// Deletes the rows that the snapshot contains, as the leader does after a while.
 const TRIM: &str =
@@ -62,9 +62,14 @@ async fn write_fixture(postgres: &mut Postgres, fixture: &Path) {
     pack(&server, fixture, &["journal.sql"]);
 }
 
+/// Returns a member with the files of a fixture of a journal, without starting it.
+fn unpack_journal(version: u32) -> Server {
+    with_files(unstarted(FLAGS), &fixture("journal", version))
+}
+
 /// Replaces the database by that of a fixture. Returns a member with its local store, without starting it.
 fn load(postgres: &Postgres, version: u32) -> Server {
-    let mut server = unpack(&fixture("journal", version));
+    let mut server = unpack_journal(version);
     server.set_variable("STENTOR_JOURNAL", Some(&postgres.url()));
 
     postgres.sql("DROP OWNED BY stentor").unwrap();
@@ -267,7 +272,7 @@ async fn newer_local_stores_and_snapshots_are_not_replaced_or_restored() {
     assert_eq!(records(&open_local_store(&server)), cached);
 
     for part in ["identity", "journal-cache/store", "journal-cache/history"] {
-        let mut server = unpack(&fixture("journal", 1));
+        let mut server = unpack_journal(1);
         server.set_variable("STENTOR_JOURNAL", Some(&postgres.url()));
         make_newer(&server.member_dir(), part);
 
