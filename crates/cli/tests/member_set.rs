@@ -129,6 +129,7 @@ async fn a_removed_member_returns_only_when_it_is_meant_to() {
     for removed in &mut servers[1..] {
         removed.spawn().unwrap();
         removed.wait_for_log(WAITS_TO_RETURN).unwrap();
+        assert_eq!(removed.logged("RUNS ALONE"), 0);
     }
 
     let too_early = set(&servers[0], &[&all, "--automatic"]);

@@ -69,7 +69,10 @@ pub(crate) fn ensure_identity(
                 detail: "a cluster without members".into(),
             });
         }
-        warn_of_unknown_members(store, settings);
+        // The list of a removed member describes the others, so advice that is based on it would mislead.
+        if !store.view().members().is_removed(identity.member_id) {
+            warn_of_unknown_members(store, settings);
+        }
         return Ok(identity);
     }
 
