@@ -116,7 +116,14 @@ impl ToolServer {
     fn run(&mut self, tool: &Tool, step: &CommandStep) -> Run {
         let words = words(step.args, &self.id);
         let args: Vec<&str> = words.iter().map(String::as_str).collect();
-        let mut run = tool.run(&self.server.address(), &args, step.input);
+        let address = self.server.address();
+        let mut run = tool.run(&address, &args, step.input);
+
+        // Stentor chooses the ids of leases at random. A small one would shorten the messages in protobuf output.
+        while let Some(id) = granted(&run.out).filter(|id| id.starts_with("00")) {
+            assert_eq!(tool.run(&address, &["lease", "revoke", &id], "").code, 0);
+            run = tool.run(&address, &args, step.input);
+        }
 
         if let Some(new) = granted(&run.out).or_else(|| added(&run.out)) {
             self.id = new;
