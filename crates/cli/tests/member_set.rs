@@ -149,7 +149,7 @@ async fn a_removed_member_returns_only_when_it_is_meant_to() {
 
         let kept = folders(&returned.data_dir(), "removed.");
         assert_eq!(kept.len(), 1, "{kept:?}");
-        // A member that started after the first election has received its store, which then has a longer name.
+        // A member that started after the first election has its store from the leader, in `store.received.N`.
         assert_eq!(folders(&kept[0].join("member"), "store").len(), 1);
     }
 }

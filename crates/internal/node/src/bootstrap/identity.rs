@@ -69,7 +69,7 @@ pub(crate) fn ensure_identity(
                 detail: "a cluster without members".into(),
             });
         }
-        // The list of a removed member describes the others, so advice that is based on it would mislead.
+        // A removed member is missing from its own list of members, so the warning could claim that it runs alone.
         if !store.view().members().is_removed(identity.member_id) {
             warn_of_unknown_members(store, settings);
         }
