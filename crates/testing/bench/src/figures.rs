@@ -235,13 +235,18 @@ impl Figures {
         self.exactly("events without previous value", missing, 0);
     }
 
-    /// Adds the figures of the same load at equal rates. Its latencies and memory take the place of those at full load.
-    pub(crate) fn add_equal_rates(&mut self, equal: Figures) {
+    /// Marks the latencies and the memory as those of a load whose rate depends on the server.
+    pub(crate) fn mark_as_full_load(&mut self) {
         for figure in &mut self.0 {
             if figure.is_latency_or_memory() {
                 figure.name += AT_FULL_LOAD;
             }
         }
+    }
+
+    /// Adds the figures of the same load at equal rates. Its latencies and memory take the place of those at full load.
+    pub(crate) fn add_equal_rates(&mut self, equal: Figures) {
+        self.mark_as_full_load();
 
         for mut figure in equal.0 {
             if !figure.is_latency_or_memory() {

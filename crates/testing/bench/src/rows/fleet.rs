@@ -129,8 +129,8 @@ impl<'a> Fleet<'a> {
         phase.used.per(phase.puts.calls * self.agents)
     }
 
-    /// Continues from a first phase to the highest rate at which events are on time, and adds its figures.
-    async fn search(&self, mut phase: FleetPhase, size: Size, figures: &mut Figures) -> Result<()> {
+    /// Continues from a first phase to the highest rate at which events are on time, and returns its figures.
+    async fn search(&self, mut phase: FleetPhase, size: Size) -> Result<Figures> {
         let mut reached = None;
         let mut missed = None;
         loop {
@@ -158,10 +158,12 @@ impl<'a> Fleet<'a> {
         }
 
         let best = reached.context("the events were late at every rate")?;
+        let mut figures = Figures::default();
         figures.push(RATE, Unit::PerSecond, best.rate);
         figures.push(events::CPU, Unit::Micros, self.cpu_per_event(&best));
         figures.latency("event", &best.latency);
         figures.usage(&best.used);
+        figures.mark_as_full_load();
 
         // The server might have managed that rate, so the result is only a lower bound.
         let is_saturated = missed.is_some_and(|phase| phase.generator_load >= SATURATED);
@@ -170,7 +172,7 @@ impl<'a> Fleet<'a> {
             Unit::Count,
             is_saturated.into(),
         );
-        Ok(())
+        Ok(figures)
     }
 }
 
@@ -207,7 +209,7 @@ pub(super) async fn capacity(target: &Target, size: Size) -> Result<Figures> {
     );
     figures.push("RSS per connection", Unit::Bytes, memory);
 
-    fleet.search(first, size, &mut figures).await?;
+    figures.0.extend(fleet.search(first, size).await?.0);
     figures.delivery(fleet.streams.seen().events);
     Ok(figures)
 }
@@ -297,7 +299,7 @@ pub(super) async fn relayed(source: &Target, size: Size) -> Result<Figures> {
 
     // The relays are Stentor's also in front of etcd, so their rate would say nothing about it.
     if source.is_stentor {
-        fleet.search(first, size, &mut figures).await?;
+        figures.0.extend(fleet.search(first, size).await?.0);
     }
     delivery.add(fleet.streams.seen().events);
     figures.delivery(delivery);
