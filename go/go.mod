@@ -1,7 +1,7 @@
 // This module requires the oldest supported clientv3, so that it forces no upgrade.
 module stentor.example/go
 
-go 1.25.0
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/api/v3 v3.5.10

@@ -1,12 +1,12 @@
 // This module requires the newest clientv3, so CI also tests the library in it.
 module stentor.example/go/examples
 
-go 1.26.8
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/client/pkg/v3 v3.7.5
 	go.etcd.io/etcd/client/v3 v3.7.5
-	go.uber.org/zap v1.27.1
+	go.uber.org/zap v1.28.0
 	stentor.example/go v0.0.0
 )
 
@@ -18,6 +18,7 @@ require (
 	go.etcd.io/etcd/api/v3 v3.7.5 // indirect
 	go.opentelemetry.io/otel v1.48.0 // indirect
 	go.uber.org/multierr v1.11.0 // indirect
+	go.yaml.in/yaml/v3 v3.0.6 // indirect
 	golang.org/x/net v0.64.0 // indirect
 	golang.org/x/sys v0.50.0 // indirect
 	golang.org/x/text v0.44.0 // indirect

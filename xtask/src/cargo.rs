@@ -30,8 +30,8 @@ pub(crate) fn cargo() -> Command {
 pub(crate) fn in_workspace(mut command: Command) -> Command {
     command.current_dir(machine::workspace_root());
 
-    // Cargo before 1.94 doesn't read `.cargo/native.toml`. Later versions have put its values into our environment,
-    // where they would override the file after we have changed it.
+    // Cargo has put the values of `.cargo/native.toml` into our environment, where they would override the file after
+    // we have changed it.
     command.envs(native::variables());
     command.env(native::DEVELOPMENT_ROCKSDB, "");
     match protoc::substitute() {

@@ -9,7 +9,7 @@ use crate::args::Args;
 use crate::{e2e, machine, packages};
 
 /// Oldest major version of Node.js that runs the tests.
-const NODE_VERSION: u32 = 20;
+const NODE_VERSION: u32 = 26;
 
 pub(crate) const USAGE: &str = "[--server PATH] [--firefox] [--screenshots] [--install-only]
 

@@ -28,9 +28,6 @@ const EXPECT_CANCELLATION: &str =
 /// an event without its previous value. See prev-kv-compacted in docs/reference/differences.md.
 const EXPECTS_LOST_VALUE: &str = "^TestWatch$/^WatchFromZero$";
 
-/// The version of Go that these tests need. Another version downloads it as a module.
-const TOOLCHAIN: &str = "go1.27.3";
-
 pub(crate) const USAGE: &str = "[--server PATH] [--postgres] [FILTER]
 
   --server    Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
@@ -91,7 +88,6 @@ fn go_test(
     go.args(["test", "-count=1", "-vet=off", "-run", filter]);
     go.arg(format!("k8s.io/apiserver/pkg/{package}"));
     go.current_dir(machine::workspace_root().join("crates/testing/e2e/kubernetes"));
-    go.env("GOTOOLCHAIN", TOOLCHAIN)
-        .env("STENTOR_TEST_SERVER", server);
+    go.env("STENTOR_TEST_SERVER", server);
     Ok(go)
 }

@@ -15,7 +15,7 @@ pub(crate) const USAGE: &str = "[--release] [--wheel-only [--target TRIPLE]] [PY
   --target      Cross-compile it, as `dist` does
 
 Installs the wheel in a new virtual environment, target/python/venv, checks its style and type hints, and runs pytest
-against Stentor and all installed versions of etcd. Needs Python 3.10 or later as `python3`.";
+against Stentor and all installed versions of etcd. Needs Python 3.15 or later as `python3`.";
 
 /// The checks that need no server: a name, and a module with its arguments.
 const CHECKS: [(&str, &[&str]); 4] = [
@@ -154,8 +154,8 @@ fn ensure_python() -> Result<()> {
         packages::install(&["python3-venv"])?;
     }
 
-    let is_recent = "import sys; sys.exit(sys.version_info < (3, 10))";
+    let is_recent = "import sys; sys.exit(sys.version_info < (3, 15))";
     machine::capture(Command::new("python3").args(["-c", is_recent]))
-        .context("missing: Python 3.10 or later")?;
+        .context("missing: Python 3.15 or later")?;
     Ok(())
 }

@@ -9,7 +9,10 @@ runs:
         cache: false
     - uses: actions/setup-node@v6
       with:
-        node-version: 22
+        node-version: 26
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

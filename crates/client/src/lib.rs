@@ -190,7 +190,7 @@
 //!
 //! The crate follows semantic versioning: until 1.0, minor versions may contain breaking changes, and patch versions
 //! never do. This promise excludes the feature `raw`, because its messages change with the protocol. The crate requires
-//! Rust 1.89, and only a minor version may raise that requirement.
+//! Rust 1.100, and only a minor version may raise that requirement.
 //!
 //! No type of the gRPC or HTTP library is part of the stable API, except with the feature `discovery`.
 //!

@@ -1,7 +1,6 @@
 import asyncio
 import itertools
 import os
-import sys
 
 import pytest
 import stentor
@@ -26,9 +25,7 @@ async def cancel_by_timeout(stream, turns):
         return await anext(stream)
 
 
-WAYS_TO_CANCEL = [cancel_task, cancel_by_wait_for]
-if sys.version_info >= (3, 11):
-    WAYS_TO_CANCEL.append(cancel_by_timeout)
+WAYS_TO_CANCEL = [cancel_task, cancel_by_wait_for, cancel_by_timeout]
 
 
 @pytest.mark.parametrize("method", ["watch", "follow"])
@@ -44,7 +41,7 @@ def test_cancelling_anext_loses_nothing(server, store, method, next_or_cancel):
         for turns in itertools.cycle(range(5)):
             try:
                 item = await next_or_cancel(stream, turns)
-            except (asyncio.CancelledError, asyncio.TimeoutError):
+            except TimeoutError, asyncio.CancelledError:
                 written.append(store.put("key", ""))
                 continue
 

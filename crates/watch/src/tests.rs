@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use stentor_mvcc::Store;
 use stentor_mvcc::engine::memory::MemoryEngine;

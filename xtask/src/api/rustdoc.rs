@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::{cargo, machine};
 
 /// Format of rustdoc's JSON that the crate `public-api` reads. Update the crate when a new Rust has another one.
-const FORMAT: u64 = 57;
+const FORMAT: u64 = 61;
 
 /// Names the crates to document, with commas between them. It is set only while this program stands in for rustdoc.
 const CRATES_VARIABLE: &str = "XTASK_RUSTDOC_CRATES";
@@ -89,7 +89,7 @@ fn check_format(json: &Path) -> Result<()> {
 
     ensure!(
         format == FORMAT,
-        "this Rust writes format {format} of rustdoc's JSON instead of {FORMAT}: use Rust 1.95, or update the crate \
+        "this Rust writes format {format} of rustdoc's JSON instead of {FORMAT}: use Rust 1.100, or update the crate \
          public-api and FORMAT in xtask/src/api/rustdoc.rs"
     );
     Ok(())

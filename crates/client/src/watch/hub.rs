@@ -111,15 +111,16 @@ impl GroupReporter {
     }
 
     /// Waits for room in the queue. Fails if the hub has ended.
-    fn send(
+    async fn send(
         &self,
         report: TaskReport,
-    ) -> impl Future<Output = std::result::Result<(), mpsc::error::SendError<GroupReport>>> {
-        self.sender.send(GroupReport {
+    ) -> std::result::Result<(), mpsc::error::SendError<()>> {
+        self.sender.reserve().await?.send(GroupReport {
             group: self.group,
             epoch: self.epoch,
             report,
-        })
+        });
+        Ok(())
     }
 }
 

@@ -487,7 +487,7 @@ async fn calls_refused_as_outdated_are_retried_after_a_pause() {
             }
             .encode_to_vec());
         }
-        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+        match left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
             left.checked_sub(1)
         }) {
             Ok(_) => Err(EtcdError::AuthOldRevision.into()),

@@ -20,7 +20,7 @@ impl Clumsy {
     fn step(&self) -> u64 {
         let left = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             })
             .unwrap_or(0);

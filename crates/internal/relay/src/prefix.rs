@@ -83,7 +83,7 @@ fn has_reliable_progress(version: &str) -> bool {
 /// periodically. Calls that wait at the same time share a request.
 pub(crate) async fn request_progress(relay: &Relay, watch: WatchControl) -> Infallible {
     if relay.source().prefix().is_empty() {
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
 
     loop {

@@ -221,7 +221,7 @@ impl Spool {
 mod tests {
     use rand::rngs::StdRng;
     use rand::seq::SliceRandom as _;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use stentor_proto::mvccpb::KeyValue;
 
     use super::*;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_client::{Client, KeyRange, LeaseId, Revision};
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::RangeRequest;

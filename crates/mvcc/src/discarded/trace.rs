@@ -347,7 +347,7 @@ fn fair_share(demands: impl Iterator<Item = usize>, mut total: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

@@ -180,7 +180,7 @@ pub(super) fn clone_with_room<T: Clone>(items: &[T]) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

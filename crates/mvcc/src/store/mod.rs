@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{self, Arc, MutexGuard, OnceLock, PoisonError, Weak};
 
 use arc_swap::ArcSwap;
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use stentor_conventions::cpu;
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
@@ -52,7 +52,8 @@ pub struct Store<E = ()> {
     queue: Mutex<Vec<Arc<dyn Queued>>>,
     /// Replaced as a whole, so that it can be read without holding the lock.
     observers: Mutex<Arc<[Weak<dyn Observer>]>>,
-    compactor: Mutex<Compactor>,
+    /// Fair, because the steps of a compaction follow each other closely and would starve other threads.
+    compactor: FairMutex<Compactor>,
     checkpoint: Mutex<LastCheckpoint>,
     /// Held while a checkpoint is written, to allow only one at a time. Locks are taken in the order `checkpointing`,
     /// `compactor`, `checkpoint`, `writer`.
@@ -183,7 +184,7 @@ impl<E: Extension> Store<E> {
             writer: sync::Mutex::new(StoreWriter::new(opened.index)),
             queue: Mutex::default(),
             observers: Mutex::new(Arc::new([])),
-            compactor: Mutex::new(opened.compactor),
+            compactor: FairMutex::new(opened.compactor),
             checkpoint: Mutex::new(opened.checkpoint),
             checkpointing: Mutex::new(()),
             history_cost: AtomicU64::new(opened.cost),

@@ -466,7 +466,7 @@ mod tests {
 
     use rand::rngs::StdRng;
     use rand::seq::SliceRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use stentor_proto::mvccpb::KeyValue;
 
     use super::*;

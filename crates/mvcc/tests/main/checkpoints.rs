@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError};

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, Write};
 
 use prost::Message as _;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};

@@ -80,7 +80,7 @@ fn steps_of_reclaiming_space_hold_the_lock_briefly() {
 #[cfg(feature = "rocksdb")]
 mod files {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use stentor_mvcc::engine::Durability;
 
     use super::*;

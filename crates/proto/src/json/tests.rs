@@ -7,7 +7,7 @@ use prost_reflect::{
     Value,
 };
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::FILE_DESCRIPTORS;
 use crate::json::schema::MessageId;

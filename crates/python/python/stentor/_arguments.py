@@ -3,12 +3,12 @@
 import warnings
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from ._native import Condition, Operation, Range
 
-Data: TypeAlias = str | bytes | bytearray
-Duration: TypeAlias = float | timedelta
+type Data = str | bytes | bytearray
+type Duration = float | timedelta
 
 # The longest TTL that servers grant, about 285 years. As a timeout, it means no limit.
 _LONGEST_SECONDS = 9e9
@@ -21,7 +21,7 @@ class HasId(Protocol):
     def id(self) -> int: ...
 
 
-LeaseLike: TypeAlias = HasId | int
+type LeaseLike = HasId | int
 
 
 def seconds(name: str, time: Duration) -> float:

@@ -5,15 +5,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Self
 
 from ._errors import Error, LockLost
 from ._log import logger
 from ._native import Client, Source
 from ._waiting import async_result, result
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 # How long an interrupted block waits for its release, which then continues in the background.
 # A guess: enough for a healthy cluster, while three nested blocks still end within a second.
@@ -33,7 +30,7 @@ class KeptAlive:
     """
 
     # Maps each object in the process to its owner. A client that holds nothing can be collected.
-    _owners: ClassVar[dict[object, "KeptAlive"]] = {}
+    _owners: ClassVar[dict[object, KeptAlive]] = {}
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -71,7 +68,7 @@ class Releasable(ABC):
 
 
 class Context(Releasable):
-    def __enter__(self) -> "Self":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(
@@ -85,7 +82,7 @@ class Context(Releasable):
 
 
 class AsyncContext(Releasable):
-    async def __aenter__(self) -> "Self":
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(
@@ -98,10 +95,7 @@ class AsyncContext(Releasable):
             await async_result(self._release(), _release_timeout(error))
 
 
-T = TypeVar("T", bound=AsyncContext)
-
-
-class Opening(Coroutine[Any, Any, T]):
+class Opening[T: AsyncContext](Coroutine[Any, Any, T]):
     """A coroutine that also works with `async with`, which releases its result afterwards."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:

@@ -1,7 +1,6 @@
 """Leases that renew themselves, and registrations."""
 
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from . import _hints, _native
 from ._arguments import Data, Duration, wait_timeout
@@ -9,10 +8,8 @@ from ._contexts import AsyncContext, Context, KeptAlive, Releasable
 from ._results import revision_or_conflict
 from ._waiting import async_result, result
 
-T = TypeVar("T", _native.Lease, _native.Registration)
 
-
-class _Renewed(Releasable, Generic[T]):
+class _Renewed[T: (_native.Lease, _native.Registration)](Releasable):
     def __init__(self, native: T, kept_alive: KeptAlive) -> None:
         self._native: T = native
         self._kept_alive = kept_alive

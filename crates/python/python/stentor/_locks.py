@@ -1,12 +1,10 @@
 """Locks and elections."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Self
 
 from . import _hints, _native, txn
 from ._arguments import Data, Duration, LeaseLike, positive_seconds, txn_parts, wait_timeout
@@ -16,9 +14,6 @@ from ._native import Condition, KeyValue, Operation, Ownership, Source
 from ._results import TxnResult
 from ._streams import AsyncStream, Stream
 from ._waiting import async_result, result
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class _BaseLock(Releasable, _hints.Hinting):

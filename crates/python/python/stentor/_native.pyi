@@ -1,6 +1,4 @@
-from typing import Any, TypeAlias, final
-
-from typing_extensions import Self, disjoint_base
+from typing import Any, Self, disjoint_base, final
 
 from ._arguments import Data
 from ._errors import Error
@@ -28,7 +26,7 @@ __all__ = [
 
 VERSION: str
 
-_TxnParts: TypeAlias = tuple[list[Condition], list[Operation], list[Operation]]
+type _TxnParts = tuple[list[Condition], list[Operation], list[Operation]]
 
 @disjoint_base
 class KeyValue:

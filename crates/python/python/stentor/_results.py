@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from ._arguments import Data
 from ._errors import Conflict, Error
@@ -82,8 +82,9 @@ class FollowStatus:
     """Whether the stream was closed, or has ended with a permanent error."""
 
 
-Event: TypeAlias = Put | Delete
-Update: TypeAlias = Put | Delete | Reset | Gap | Synced
+# Plain unions, since `isinstance` refuses an alias that is declared with `type`.
+Event = Put | Delete
+Update = Put | Delete | Reset | Gap | Synced
 
 
 def revision_or_conflict(key: Data, outcome: int | KeyValue | None) -> int:

@@ -1,19 +1,14 @@
 """How both kinds of client are created."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from os import PathLike
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn, Self
 
 from . import _hints
 from ._arguments import Data, Duration, call_timeout, positive_seconds
 from ._contexts import KeptAlive, Releasable
 from ._native import Builder, Source
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,21 +3,14 @@
 They are no generators, since a generator would end with its first cancellation or error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Self
 
 from ._arguments import Duration, seconds
 from ._native import FollowState, Source
 from ._results import Event, FollowStatus, Gap, Reset, Synced, Update
 from ._waiting import PENDING, async_take, take
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
-T = TypeVar("T")
 
 # Within a backlog, other tasks and timeouts get their turn after this many items. A guess.
 _ITEMS_PER_TURN = 128
@@ -30,7 +23,7 @@ def _dataclass(item: Any) -> Any:
     return _DATACLASSES[item[0]](*item[1:])
 
 
-class Stream(Generic[T]):
+class Stream[T]:
     """An iterator whose items come from the store.
 
     Like a file, it ends when it is closed, when its `with` block ends, or when nothing refers
@@ -76,7 +69,7 @@ class Stream(Generic[T]):
         self.close()
 
 
-class AsyncStream(Generic[T]):
+class AsyncStream[T]:
     """Like `Stream`, for asyncio. Cancelling the wait for an item loses nothing."""
 
     def __init__(self, source: Source) -> None:

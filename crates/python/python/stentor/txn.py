@@ -9,7 +9,7 @@ This moves a task, unless another program has changed it:
     )
 """
 
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from ._arguments import Data, LeaseLike, key_or_range, lease_id
 from ._native import Condition, Operation, Range
@@ -30,26 +30,24 @@ __all__ = [
     "version",
 ]
 
-_T = TypeVar("_T")
 
-
-class Field(Generic[_T]):
+class Field[T]:
     """A field of a key. `==`, `!=`, `<` and `>` make a condition; the protocol has no others."""
 
     def __init__(self, name: str, key: Data | None, prefix: Data | None) -> None:
         self._name = name
         self._keys = Range(key, prefix, None, None)
 
-    def __eq__(self, other: _T) -> Condition:  # type: ignore[override]
+    def __eq__(self, other: T) -> Condition:  # type: ignore[override]
         return Condition(self._keys, self._name, "==", other)
 
-    def __ne__(self, other: _T) -> Condition:  # type: ignore[override]
+    def __ne__(self, other: T) -> Condition:  # type: ignore[override]
         return Condition(self._keys, self._name, "!=", other)
 
-    def __lt__(self, other: _T) -> Condition:
+    def __lt__(self, other: T) -> Condition:
         return Condition(self._keys, self._name, "<", other)
 
-    def __gt__(self, other: _T) -> Condition:
+    def __gt__(self, other: T) -> Condition:
         return Condition(self._keys, self._name, ">", other)
 
     # No value has the type of `other`, so type checkers refuse these operators too.

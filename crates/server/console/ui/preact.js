@@ -1,8 +1,15 @@
-// Preact with htm's templates. index.html loads Preact as classic scripts, because its modules import each other by
-// package name. That needs an import map, which is an inline script, and the Content-Security-Policy forbids those.
+// Preact with htm's templates.
 
 import htm from "./vendor/htm/dist/htm.module.js";
+import { h } from "./vendor/preact/dist/preact.mjs";
 
-export const { createContext, render } = globalThis.preact;
-export const { useContext, useEffect, useLayoutEffect, useMemo, useRef, useState } = globalThis.preactHooks;
-export const html = htm.bind(globalThis.preact.h);
+export { createContext, render } from "./vendor/preact/dist/preact.mjs";
+export {
+  useContext,
+  useEffect,
+  useLayoutEffect,
+  useMemo,
+  useRef,
+  useState,
+} from "./vendor/preact/hooks/dist/hooks.mjs";
+export const html = htm.bind(h);

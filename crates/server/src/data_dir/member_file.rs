@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::num::ParseIntError;
 use std::path::Path;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 use stentor_conventions::durable;
@@ -196,7 +197,7 @@ impl MemberFile {
 }
 
 fn checksum_line(text: &str) -> String {
-    format!("sha1 {:x}\n", Sha1::digest(text))
+    format!("sha1 {:x}\n", Bytes::from_owner(Sha1::digest(text)))
 }
 
 /// Parses the file. Returns `None` if its checksum or its JSON is invalid.

@@ -150,7 +150,7 @@ fn cluster_id(own: &ImportSummary, lost: &[u64]) -> u64 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use stentor_proto::storagepb::MemberRecord;
 
     use super::*;

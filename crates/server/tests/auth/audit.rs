@@ -8,6 +8,7 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use prost::Message as _;
 use serde_json::{Value, json};
@@ -642,7 +643,8 @@ async fn every_key_of_a_transaction_is_identified() {
     server.kv().txn(request).await.unwrap();
 
     let records = log.records(server).await;
-    let cut = format!("{}%sha256:{:x}", &long[..1024], Sha256::digest(&long));
+    let hash = Bytes::from_owner(Sha256::digest(&long));
+    let cut = format!("{}%sha256:{hash:x}", &long[..1024]);
     let deleted = records[0]["delete"].as_array().unwrap();
     assert_eq!(
         deleted.get(200..),

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stentor_checks::ledger::{Ledger, NOBODY};
 use stentor_checks::log::{Log, Pair};
 use stentor_proto::etcdserverpb::request_op::Request;

@@ -262,7 +262,7 @@ mod tests {
     use std::hash::{BuildHasher, RandomState};
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use stentor_proto::KeyInterval;
 
     use super::*;

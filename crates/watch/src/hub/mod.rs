@@ -349,7 +349,7 @@ impl Hub {
 
         let reservation =
             self.range_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
                     let total = reserved.checked_add(bytes)?;
                     (total <= self.options.range_bytes).then_some(total)
                 });

@@ -559,7 +559,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::WatchCreateRequest;
 

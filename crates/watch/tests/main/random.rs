@@ -3,7 +3,7 @@
 //! `STENTOR_CASES` sets the number of runs, `STENTOR_SEED` the first seed.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::settings;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_watch::engine::{HubOptions, StreamOptions};

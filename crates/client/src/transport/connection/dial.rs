@@ -165,9 +165,7 @@ impl DialOptions {
         });
 
         let deadline = Instant::now() + self.connect_timeout;
-        // Without the box, Rust 1.90 can't prove that the futures of the callers are `Send`.
-        let connecting =
-            futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
+        let connecting = transport.connect_with_connector(connector);
         let channel = match timeout_at(deadline, connecting).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(error)) => return Err(connect_fault(&state, error)),

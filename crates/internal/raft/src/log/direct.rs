@@ -140,7 +140,7 @@ fn aligned(buffer: &mut Vec<u8>, length: usize) -> &mut [u8] {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_raft::{InvalidMessage, Membership, MembershipChange, Payload, ReplicaMessage};
 
 use crate::forge::forge;

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_raft::{MembershipChange, Role};
 
 use crate::check::Violation;

@@ -1,7 +1,7 @@
 //! Forges messages by changing some fields of real ones.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use stentor_proto::peerpb::{RaftEntry, RaftMessage, RaftSnapshot};

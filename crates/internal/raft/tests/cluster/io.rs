@@ -1,7 +1,7 @@
 //! A member's reads and writes, which may end long after later messages, or never.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_raft::{
     FinishedRead, FinishedWrite, LogRead, LogWrite, Outputs, Replica, ReplicaError,
 };

@@ -1,6 +1,6 @@
 //! Members that lose their disks, and rejoin under the same id.
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_raft::log::LogPosition;
 
 use crate::faults::leaders;

@@ -19,7 +19,7 @@ mod reads;
 mod rejected;
 mod world;
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_harness::settings;
 
 use check::Violation;

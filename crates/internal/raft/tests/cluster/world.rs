@@ -7,7 +7,7 @@ use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_raft::log::{LogPosition, Unavailable};
 use stentor_raft::{
     CommittedEntry, InvalidMessage, Membership, MembershipChange, Payload, ProposalRefusal,

@@ -6,7 +6,7 @@ use std::panic::catch_unwind;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};

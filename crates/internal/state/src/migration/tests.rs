@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::memory::MemoryEngine;

@@ -1,7 +1,7 @@
 //! A store that copies another one must equal it at every revision from its first list on, after any restart.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_mvcc::engine::memory::Disk;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 use stentor_conventions::cpu;
 use stentor_proto::Revision;
 
@@ -143,7 +143,8 @@ pub struct Archive {
     engine: RwLock<Option<Arc<dyn Engine>>>,
     /// True if a reader has found damage.
     is_damaged: AtomicBool,
-    work: Mutex<ArchiveWork>,
+    /// Fair, because steps can follow each other closely and would starve other threads.
+    work: FairMutex<ArchiveWork>,
     /// The revisions after the last step. They have a lock of their own, so that reading them never waits for the disk.
     archived: Mutex<Archived>,
     observers: Mutex<Vec<Box<dyn Fn() + Send>>>,
@@ -190,7 +191,7 @@ impl Archive {
 
         // An earlier process may have set archives aside. Treat them as set aside at time zero, so that they are
         // eventually removed.
-        let work = Mutex::new(ArchiveWork {
+        let work = FairMutex::new(ArchiveWork {
             set_aside_at: Some(Duration::ZERO),
             ..ArchiveWork::default()
         });

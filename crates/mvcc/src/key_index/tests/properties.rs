@@ -3,7 +3,7 @@
 use std::thread;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_proto::{KeyInterval, Revision};
 
 use super::super::node::Shape;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::rocksdb::{Options as EngineOptions, RocksDbEngine};
 use stentor_mvcc::engine::{Batch, Durability, Family};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stentor_harness::settings;
 use stentor_mvcc::history::{
     Difference, Error, Precision, Retention, Search, Timeline, TimelineChange, TreeEntry, usage,

@@ -2,7 +2,7 @@
 //! current or compacted one, so that a step remains meaningful in any position.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use stentor_proto::etcdserverpb::compare::TargetUnion;

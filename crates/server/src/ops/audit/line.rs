@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt::Write as _;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use sha2::{Digest as _, Sha256};
@@ -186,7 +187,7 @@ impl Serialize for AuditLine<'_> {
 /// Returns the suffix for a truncated key or text, which identifies the full value. It is unambiguous, since no escaped
 /// key contains `%s`.
 fn hash(whole: &[u8]) -> String {
-    format!("%sha256:{:x}", Sha256::digest(whole))
+    format!("%sha256:{:x}", Bytes::from_owner(Sha256::digest(whole)))
 }
 
 /// Converts a key to text by percent-encoding invalid UTF-8, control characters and `%` itself. Different keys yield

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use sha1::{Digest as _, Sha1};
 use sha2::Sha256;
 use stentor_client::{ErrorKind, Position};
@@ -90,7 +91,8 @@ pub(super) fn make_newer(member: &Path, part: &str) {
     match part {
         "identity" => {
             let json = "{\"format\": 9}\n";
-            fs::write(path, format!("{json}sha1 {:x}\n", Sha1::digest(json))).unwrap();
+            let checksum = Bytes::from_owner(Sha1::digest(json));
+            fs::write(path, format!("{json}sha1 {checksum:x}\n")).unwrap();
         }
         SEGMENT => {
             let mut bytes = fs::read(&path).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::{Mode, Proxy};

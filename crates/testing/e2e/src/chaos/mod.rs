@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_checks::log::Log;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stentor_harness::process::{Signal, TIMEOUT};
 use stentor_harness::settings;
 use tokio::time::{Instant, sleep};

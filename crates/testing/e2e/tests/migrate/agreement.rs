@@ -12,8 +12,8 @@ use crate::interop::tool::CtlRunner;
 /// Checks that all members have the same hash and the same running checksum.
 async fn restart_with_corruption_check(machines: &mut Machines) -> Result<()> {
     machines.run(0, &["put after 1"])?;
-    for member in 0..3 {
-        assert_eq!(machines.servers[member].logged("checksum"), 0);
+    for server in &machines.servers {
+        assert_eq!(server.logged("checksum"), 0);
     }
 
     machines.stop([2]).await?;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use stentor_harness::process::{READY, TIMEOUT};
 use stentor_harness::settings::{quick_or_full, seed};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::database::Service;
 use stentor_harness::settings::seed;
 use stentor_journal::postgres::ClusterInfo;

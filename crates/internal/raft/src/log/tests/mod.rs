@@ -7,7 +7,7 @@ mod simple;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{
     Durability, EntryKind, HardState, Log, LogError, LogPosition, RaftLogEntry, ReadError,

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 
 use super::super::files::segment_name;

@@ -5,7 +5,7 @@ use std::io::Cursor;
 use std::panic::catch_unwind;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::etcd_snapshot::bbolt::{BboltWriter, Database, Error};
 

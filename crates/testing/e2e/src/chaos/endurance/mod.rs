@@ -25,7 +25,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Error, Result, ensure};
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use stentor_checks::log::Log;
 use stentor_checks::random::Random;
 use stentor_harness::cluster::Cluster as _;

@@ -1,6 +1,6 @@
 //! Generates requests to the Auth service, and chooses the user of every request.
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,

@@ -1,6 +1,6 @@
 //! Generates Range, Put and DeleteRange requests.
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 
 use super::Generator;

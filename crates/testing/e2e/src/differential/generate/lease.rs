@@ -1,6 +1,6 @@
 //! Generates lease requests.
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 
 use super::Generator;

@@ -1,7 +1,7 @@
 //! Generates transactions, including nested, oversized and contradictory ones.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use stentor_proto::etcdserverpb::compare::TargetUnion;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};

@@ -1,6 +1,6 @@
 //! Generates watch requests: created anywhere in history, cancelled twice, and with chosen ids.
 
-use rand::Rng;
+use rand::RngExt;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 
 use super::{Generator, MAX_WATCHERS};
