@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use stentor_conventions::ParseDurationError;
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
 
 /// Parses an integer in the given base, with Go's error messages. In base 0, the prefix (0x, 0o, 0b or 0) determines
 /// the base.
@@ -155,15 +156,13 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
     };
 }
 
+/// Follows Go's `unicode.IsPrint`.
 fn is_printable(c: char) -> bool {
-    if c.is_control() {
-        return false;
+    match c.general_category_group() {
+        GeneralCategoryGroup::Other => false,
+        GeneralCategoryGroup::Separator => c == ' ',
+        _ => true,
     }
-
-    // `escape_debug` knows which characters are printable. It escapes a combining mark at the start of a string, so
-    // another character goes in front.
-    let text = format!("a{c}");
-    !text.escape_debug().skip(1).eq(c.escape_unicode())
 }
 
 /// Parses a Go string literal at the start of `text`, in double quotes or backquotes. Also returns the rest of the
@@ -307,6 +306,7 @@ mod tests {
                 "é e\u{301} \u{200b} \u{10ffff}".as_bytes(),
                 "\"é e\u{301} \\u200b \\U0010ffff\"",
             ),
+            ("\u{a0}\u{2028}\u{85}".as_bytes(), r#""\u00a0\u2028\u0085""#),
             (b"\xffa\xc3", r#""\xffa\xc3""#),
             (b"it's", r#""it's""#),
         ] {
