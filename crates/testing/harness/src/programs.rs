@@ -63,11 +63,12 @@ fn own(variable: &str, selection: &[&str], program: &str) -> PathBuf {
 /// Builds a program with the profile and the target directory of the running test. `selection` has the arguments
 /// that make cargo build it, and `program` is its path in the profile's directory.
 fn build(selection: &[&str], program: &str) -> Result<PathBuf> {
-    // Tests are in TARGET/PROFILE/deps.
+    // Tests are in TARGET/PROFILE/build/PACKAGE/HASH/out.
     let test = std::env::current_exe()?;
     let directory = test
         .ancestors()
-        .nth(2)
+        .find(|directory| directory.ends_with("build"))
+        .and_then(Path::parent)
         .context("the test is not in a target directory")?;
     let (target, profile) = directory
         .parent()
