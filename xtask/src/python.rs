@@ -25,7 +25,7 @@ const CHECKS: [(&str, &[&str]); 4] = [
         "Python types",
         &["mypy", "--strict", "python/stentor", "examples"],
     ),
-    ("Python stubs", &["mypy.stubtest", "stentor"]),
+    ("Python stubs", &["mypy.stubtest", "stentor._native"]),
 ];
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
