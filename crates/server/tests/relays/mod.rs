@@ -4,6 +4,7 @@
 
 mod audit;
 mod calls;
+mod damage;
 mod large;
 mod levels;
 mod logins;
