@@ -383,6 +383,11 @@ impl FaultDetector {
     /// A voter counts as outdated until it reaches its minimum vote position, so that the loss is detected again after
     /// a crash.
     pub(crate) fn has_lost_writes(&self) -> bool {
+        // A member that is still fetching its store doesn't know the lineage, so only the others can end it.
+        if self.own_state.lineage == 0 {
+            return false;
+        }
+
         // Only count outdated voters while there is no leader. Afterwards, reports from before the election
         // would end the new lineage as well.
         if self.own_state.leader.is_none() && self.is_majority(|voter| self.is_missing_data(voter))

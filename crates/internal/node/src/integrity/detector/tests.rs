@@ -225,6 +225,21 @@ fn an_empty_voter_has_reported_and_has_lost_its_writes() {
 }
 
 #[test]
+fn a_member_without_a_lineage_leaves_it_to_the_others() {
+    for (lineage, has_lost_writes) in [(0, false), (1, true)] {
+        let mut detector = detector(None, [(2, report(20, None))]);
+        detector.observe(Evidence::Local(ReplicaState {
+            min_vote_index: 20,
+            lineage,
+            ..replica(10, None)
+        }));
+        detector.observe(Evidence::Empty(3));
+
+        assert_eq!(detector.has_lost_writes(), has_lost_writes);
+    }
+}
+
+#[test]
 fn a_loss_that_the_last_leader_may_have_repaired_counts_only_if_it_is_reported_again() {
     let losses: [fn(u64) -> Evidence; 3] = [
         Evidence::Empty,
