@@ -218,6 +218,7 @@ async fn directly_trusted_certificates_are_accepted() {
 
 #[cfg(feature = "tls-aws-lc")]
 #[tokio::test(start_paused = true)]
+#[allow(deprecated, reason = "the feature tls-ring still offers ring")]
 async fn p521_keys_need_aws_lc() {
     let scene = Scene::new(None).await;
     let mut params = rcgen::CertificateParams::new(["a".to_owned()]).unwrap();
@@ -450,6 +451,7 @@ async fn reconnect(scene: &Scene, clients: &Authority) {
 }
 
 /// Returns ring as the provider, with a counter of its requests for random data.
+#[allow(deprecated, reason = "the feature tls-ring still offers ring")]
 fn counting() -> (Arc<CryptoProvider>, &'static AtomicUsize) {
     #[derive(Debug)]
     struct Counting(&'static AtomicUsize);

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+// A feature can't remove a dependency, and cargo warns about one that is never named.
+#[cfg(feature = "aws-lc")]
+use sha2 as _;
 #[cfg(not(feature = "aws-lc"))]
 use sha2::{Digest as _, Sha256};
 

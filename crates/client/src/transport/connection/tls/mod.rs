@@ -186,6 +186,7 @@ fn bundled_provider() -> Option<Arc<CryptoProvider>> {
 }
 
 #[cfg(all(feature = "tls-ring", not(feature = "tls-aws-lc")))]
+#[allow(deprecated, reason = "the program has chosen ring")]
 fn bundled_provider() -> Option<Arc<CryptoProvider>> {
     Some(Arc::new(rustls::crypto::ring::default_provider()))
 }
