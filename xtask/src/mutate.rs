@@ -35,7 +35,7 @@ const AREAS: &[Area] = &[
         package: "stentor-watch",
         files: &[
             "crates/watch/src/{catch_up,outbox,overtaken,read,watcher}.rs",
-            "crates/watch/src/{history,hub,stream}/**",
+            "crates/watch/src/{collections,history,hub,stream}/**",
         ],
         except: &[
             "crates/watch/src/stream/{report,usage}.rs",
@@ -59,7 +59,10 @@ const AREAS: &[Area] = &[
     Area {
         name: "client",
         package: "stentor-client",
-        files: &["crates/client/src/{follow,watch/resume}/**"],
+        files: &[
+            "crates/client/src/{follow,watch/resume}/**",
+            "crates/client/src/watch/{buffer,group_driver,hub,split}.rs",
+        ],
         except: &["crates/client/src/follow/status.rs"],
         build: &["--tests"],
         tests: &["follow", "reflector", "watch"],
@@ -67,7 +70,7 @@ const AREAS: &[Area] = &[
     Area {
         name: "log",
         package: "stentor-raft",
-        files: &["crates/internal/raft/src/log/{end_marker,recovery}.rs"],
+        files: &["crates/internal/raft/src/log/{end_marker,format,recovery}.rs"],
         except: &[],
         build: &["--lib"],
         tests: &["log::"],
