@@ -292,6 +292,15 @@ mod tests {
             .map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
     }
 
+    /// Returns whether no node has a priority above `limit`, or above that of its parent. That keeps the tree shallow.
+    fn is_heap(at: &TreapLink, limit: u32) -> bool {
+        at.as_ref().is_none_or(|node| {
+            node.priority <= limit
+                && is_heap(&node.left, node.priority)
+                && is_heap(&node.right, node.priority)
+        })
+    }
+
     fn interval(start: Vec<u8>, end: Option<Vec<u8>>) -> Span {
         let range = match end {
             Some(end) => KeyInterval::interval(start, end),
@@ -346,6 +355,7 @@ mod tests {
                 let gone = there.swap_remove(random.random_range(0..there.len()));
                 tree.remove(gone, &all).unwrap();
             }
+            assert!(is_heap(&tree.root, u32::MAX));
 
             let key = text(random);
             let mut found = Vec::new();

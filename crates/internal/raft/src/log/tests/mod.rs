@@ -2,6 +2,7 @@
 
 mod damage;
 mod faulty;
+mod format;
 mod model;
 mod simple;
 

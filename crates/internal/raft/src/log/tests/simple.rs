@@ -30,7 +30,7 @@ const TOO_HIGH: LogPosition = LogPosition {
     index: NUMBER_END,
 };
 
-fn entry(term: u64, index: u64, bytes: usize) -> RaftLogEntry {
+pub(super) fn entry(term: u64, index: u64, bytes: usize) -> RaftLogEntry {
     RaftLogEntry {
         position: LogPosition { term, index },
         data: Bytes::from(vec![index as u8; bytes]),
