@@ -15,7 +15,6 @@ x-member: &member
   security_opt: ["no-new-privileges:true"]
   environment:
     STENTOR_INITIAL_CLUSTER: m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
-    STENTOR_INITIAL_CLUSTER_STATE: auto
     STENTOR_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     STENTOR_LISTEN_PEER_URLS: http://0.0.0.0:2380
     STENTOR_AUTO_COMPACTION_RETENTION: 1h

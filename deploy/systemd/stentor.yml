@@ -15,7 +15,6 @@ data-dir: /var/lib/stentor/data
 # The members of a cluster. With certificates, all of them can have the same file. Set this before the
 # first start: a server that has data never joins another cluster.
 #initial-cluster: m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380
-#initial-cluster-state: auto
 
 # Keeps the data in PostgreSQL instead, with a local store in data-dir. Don't set initial-cluster then. Keep the
 # password in a file that only the user stentor can read, in the format of .pgpass. Create a new cluster once:

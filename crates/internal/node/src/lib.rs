@@ -76,9 +76,9 @@ pub use auth::{
     TokenError,
 };
 pub use bootstrap::{
-    BEFORE_FIRST, JoinError, Joined, KeptLog, MIGRATING, Rejoin, RejoinError, Remembered,
-    RestoredError, begin_restored, create_or_join, ensure_cluster, ensure_new, ensure_no_majority,
-    is_expected, join, without_data,
+    BEFORE_FIRST, Evidence, Founders, JoinError, Joined, KeptLog, MIGRATING, Rejoin, RejoinError,
+    Remembered, RestoredError, Sighting, begin_restored, create_or_join, ensure_cluster,
+    ensure_no_majority, is_expected, join,
 };
 pub use environment::{DialFuture, Dialer, Environment, PeerIo, Stopping, Target, Worker, Workers};
 #[cfg(feature = "jwt")]

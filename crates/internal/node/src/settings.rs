@@ -32,6 +32,8 @@ pub struct NodeSettings {
     pub member_id: Option<u64>,
     /// Makes this member a cluster of its own, although it was one of several.
     pub force_new_cluster: bool,
+    /// Lets a member without data create a cluster although an earlier one has existed, and never yield to that one.
+    pub starts_afresh: bool,
     /// Highest cluster version that this member supports. Only tests set a different one than that of this
     /// release.
     pub supported_version: u32,
@@ -241,6 +243,7 @@ mod tests {
                 cluster_id: None,
                 member_id: None,
                 force_new_cluster: false,
+                starts_afresh: false,
                 supported_version: stentor_state::version::SUPPORTED,
                 strict_reconfig_check: true,
                 max_learners: 1,

@@ -217,12 +217,18 @@ pub struct RejoinResponse {
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<super::super::storage::v1::MemberRecord>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CompareLogsRequest {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
     #[prost(message, optional, tag = "5")]
     pub log: ::core::option::Option<LogSummary>,
+    /// these describe the sender's cluster, for a receiver that has lost its data and no longer knows that cluster
+    #[prost(message, repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<super::super::storage::v1::MemberRecord>,
+    /// it has a leader, and no reason to refuse clients
+    #[prost(bool, tag = "7")]
+    pub is_in_service: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CompareLogsResponse {
@@ -255,6 +261,9 @@ pub struct CompareLogsResponse {
     pub applied: u64,
     #[prost(message, repeated, tag = "11")]
     pub members: ::prost::alloc::vec::Vec<super::super::storage::v1::MemberRecord>,
+    /// why its cluster must not serve clients
+    #[prost(message, optional, tag = "12")]
+    pub rivals: ::core::option::Option<super::super::storage::v1::Rivals>,
 }
 /// Enough of a log to tell whether another one has the same history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -372,6 +372,38 @@ pub struct Identity {
     /// if the store belongs to a member on a journal: the generation of that journal; otherwise 0
     #[prost(uint64, tag = "13")]
     pub journal_generation: u64,
+    /// if the member has created its cluster because nothing showed that one existed: a hash of the ids of the initial
+    /// members; otherwise 0
+    #[prost(fixed64, tag = "20")]
+    pub founders: u64,
+    #[prost(message, optional, tag = "21")]
+    pub rivals: ::core::option::Option<Rivals>,
+}
+/// Other clusters that serve in place of this one. While one of these records applies, a member serves no clients.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rivals {
+    #[prost(message, optional, tag = "1")]
+    pub forked: ::core::option::Option<ForkedMember>,
+    #[prost(message, optional, tag = "2")]
+    pub earlier: ::core::option::Option<EarlierCluster>,
+}
+/// A member that has left this cluster, and continues alone. The record applies until it is removed, or has returned.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForkedMember {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    /// an entry that was committed while the member was away; it has returned once it publishes a later durable index
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+/// A cluster that was running unnoticed when this one was created. The record applies while `founders` describes the
+/// voters and the removed members.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EarlierCluster {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub founders: u64,
 }
 /// Records that a member has rejoined its cluster after losing data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -50,6 +50,9 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
     let gates = Gates::read(values, warnings)?;
     let audit = audit::audit(values)?;
     let node = node_settings(values, initial_cluster, &gates, warnings)?;
+    let mut peer_urls = node.initial_advertise_peer_urls.iter();
+    let listens_for_its_cluster =
+        peer_urls.any(|url| url.as_str() != flags::INITIAL_ADVERTISE_PEER_URLS.default);
 
     Ok(Config {
         node,
@@ -73,6 +76,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             false => CompactedStart::Cancel,
         },
         initial_cluster_state: initial_cluster_state(values)?,
+        listens_for_its_cluster,
         root_password: root_password::root_password(values)?,
         wait_cluster_ready_timeout: values.duration(flags::EXPERIMENTAL_WAIT_CLUSTER_READY_TIMEOUT),
         descriptors: DescriptorShare::All,
@@ -112,6 +116,7 @@ fn node_settings(
         cluster_id: id(values, flags::CLUSTER_ID)?,
         member_id: id(values, flags::MEMBER_ID)?,
         force_new_cluster: values.bool(flags::FORCE_NEW_CLUSTER),
+        starts_afresh: false,
         supported_version: stentor_state::version::SUPPORTED,
         strict_reconfig_check: values.bool(flags::STRICT_RECONFIG_CHECK),
         max_learners: u32::try_from(values.uint(flags::MAX_LEARNERS)).unwrap_or(u32::MAX),

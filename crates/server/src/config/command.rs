@@ -50,6 +50,11 @@ pub enum ServerCommand {
         /// Warnings about them, one line each.
         warnings: Vec<String>,
     },
+    /// Allow the member to create an empty cluster, and exit.
+    Init {
+        /// Settings of the server that uses the directory.
+        config: Box<Config>,
+    },
     /// Salvage the data directory, and exit.
     Salvage {
         /// Settings of the server that uses the directory.
@@ -149,6 +154,7 @@ enum ServerSubcommand {
     /// There is no subcommand, so a member runs.
     Member,
     Relay,
+    Init,
     Salvage {
         is_forced: bool,
         accepted: Option<AuthState>,
@@ -171,6 +177,10 @@ impl ServerSubcommand {
             Some("relay") => {
                 args.remove(0);
                 ServerSubcommand::Relay
+            }
+            Some("init") => {
+                args.remove(0);
+                ServerSubcommand::Init
             }
             Some("salvage") => {
                 args.remove(0);
@@ -195,6 +205,7 @@ impl ServerSubcommand {
         match self {
             ServerSubcommand::Member => help::text(),
             ServerSubcommand::Relay => help::relay(),
+            ServerSubcommand::Init => help::INIT.to_owned(),
             ServerSubcommand::Salvage { .. } => help::SALVAGE.to_owned(),
             ServerSubcommand::Journal(_) => help::JOURNAL.to_owned(),
             ServerSubcommand::Migrate(_) => help::MIGRATE.to_owned(),
@@ -286,6 +297,9 @@ fn parse(
         ServerSubcommand::Journal(journal_args) if action == RequestedAction::Run => {
             journal_command(journal_args, &input.flag_values, config)
         }
+        ServerSubcommand::Init if config.journal.is_some() => Err(usage!(
+            "a member on a journal never creates a cluster: use `stentor journal create`"
+        )),
         ServerSubcommand::Salvage { .. } if config.journal.is_some() => Err(usage!(
             "a member on a journal has only a local store, which it replaces if it is damaged: start the member"
         )),
@@ -418,6 +432,7 @@ impl ProgramInput<'_> {
 
         Ok(match self.subcommand {
             _ if action == RequestedAction::Check => ServerCommand::Check { config, warnings },
+            ServerSubcommand::Init => ServerCommand::Init { config },
             ServerSubcommand::Salvage {
                 is_forced,
                 accepted,

@@ -84,6 +84,7 @@ impl Embedding {
         // An embedded server reads no environment variables.
         let mut config = journal::journal(&values, &|_| None, config)?;
         config.descriptors = self.descriptors;
+        config.listens_for_its_cluster = false;
         if self.is_in_memory {
             config.keep_in_memory();
         }

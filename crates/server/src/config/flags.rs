@@ -274,7 +274,7 @@ section! {
 
     INITIAL_ADVERTISE_PEER_URLS: Urls = Acts("initial-advertise-peer-urls", "http://localhost:2380", "Peer URLs of this member to advertise to the other members");
     INITIAL_CLUSTER: Text = Acts("initial-cluster", "", "Comma-separated initial members, as NAME=URL; only this member by default");
-    INITIAL_CLUSTER_STATE: Text = Acts("initial-cluster-state", "new", "'new' to create a cluster, 'existing' to join one, 'auto' to create it only if all members are new; ignored if the member already has data");
+    INITIAL_CLUSTER_STATE: Text = Acts("initial-cluster-state", "auto", "What a member without data does. 'auto' joins its cluster if there is one, and creates it only if all members are new. 'new' does the same, but doesn't wait for members that don't respond. 'existing' only joins");
     INITIAL_CLUSTER_TOKEN: Text = Acts("initial-cluster-token", "etcd-cluster", "Token that distinguishes clusters created with the same names and URLs");
     ADVERTISE_CLIENT_URLS: Urls = Acts("advertise-client-urls", "http://localhost:2379", "Client URLs of this member to advertise to clients and other members");
     DISCOVERY: Text = Unsafe("discovery", "", "URL of the v2 discovery service");

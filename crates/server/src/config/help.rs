@@ -9,6 +9,21 @@ const WIDTH: usize = 100;
 /// Start of each line of a description.
 const INDENT: &str = "\n      ";
 
+/// The help text of `stentor init`.
+pub(crate) const INIT: &str = "\
+Usage: stentor init --data-dir=DIR
+
+Lets a member without data create an empty cluster, although something shows that a cluster existed
+before: its backups, other data on its volume, or a call from its old cluster. The member would
+otherwise wait. An ordinary first start doesn't need this command.
+
+Run it for each member, as the user of the server, and then start or restart the members. It deletes
+nothing, and refuses a directory that has data. It applies once, and not after a later loss of data.
+
+The command finds the directory as the server does, so it also accepts the server's other flags
+and variables.
+";
+
 /// The help text of `stentor salvage`.
 pub(crate) const SALVAGE: &str = "\
 Usage: stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force] [--accept-auth-on | --accept-auth-off]
@@ -118,6 +133,7 @@ pub(crate) fn text() -> String {
     let mut out = String::from(
         "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
          stentor migrate prepare|finish|import|abandon [--etcd-data-dir=DIR] [FLAGS]\n       \
+         stentor init --data-dir=DIR\n       \
          stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n       \
          stentor journal create|list|restore|declare-foreign|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\

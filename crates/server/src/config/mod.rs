@@ -105,6 +105,9 @@ pub struct Config {
     pub compacted_start: CompactedStart,
     /// Determines whether a member without data creates a cluster or joins one.
     pub initial_cluster_state: InitialClusterState,
+    /// Whether a member without data first listens for a call from an earlier cluster. False for the default peer URL,
+    /// which no other machine can call, and in an embedded server.
+    pub listens_for_its_cluster: bool,
     /// The password with which a new cluster turns authentication on.
     pub root_password: Option<RootPassword>,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
@@ -146,7 +149,7 @@ pub struct Config {
 /// Values of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InitialClusterState {
-    /// Creates a cluster, or resumes if there is data.
+    /// Like `Auto`, but doesn't wait for members that don't respond.
     New,
     /// Joins a cluster, or resumes if there is data.
     Existing,

@@ -143,7 +143,7 @@ fn refuse_member_settings(values: &Values, config: &Config) -> Result<(), Config
             "`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"
         ));
     }
-    if config.initial_cluster_state != InitialClusterState::New
+    if config.initial_cluster_state == InitialClusterState::Existing
         || config.node.initial_cluster.len() > 1
     {
         return Err(usage!(

@@ -260,7 +260,7 @@ fn has_traces_of_use(folder: &Path) -> io::Result<bool> {
 }
 
 /// Returns whether the folder [`MEMBER`] has a file of etcd's log, or a snapshot of that log.
-fn has_log_of_etcd(folder: &Path) -> io::Result<bool> {
+pub(super) fn has_log_of_etcd(folder: &Path) -> io::Result<bool> {
     for kind in ["wal", "snap"] {
         for name in files::names(&folder.join(kind))? {
             let file = Path::new(kind).join(name);

@@ -41,6 +41,15 @@ pub(crate) fn check(data_dir: &Path, generation: GenerationConfig) -> Result<(),
     Ok(())
 }
 
+/// Returns the generation that has served last, unless that is this one or none has.
+pub(super) fn served_instead(
+    data_dir: &Path,
+    generation: GenerationConfig,
+) -> Result<Option<u64>, DataDirError> {
+    let last = read(data_dir)?.last;
+    Ok((last != 0 && last != generation.number).then_some(last))
+}
+
 /// Records durably that this generation is about to serve.
 pub(crate) fn record(data_dir: &Path, generation: GenerationConfig) -> Result<(), DataDirError> {
     let before = read(data_dir)?;

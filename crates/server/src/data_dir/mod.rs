@@ -23,6 +23,7 @@ mod restorable;
 #[cfg_attr(not(feature = "binary"), allow(dead_code))]
 pub(crate) mod salvage;
 mod stores;
+pub(crate) mod traces;
 mod versions;
 
 use std::fs::{self, File};
@@ -262,6 +263,7 @@ impl DataDir {
             self.record(Ownership::of(node))?;
         }
 
+        traces::remove_notes(&self.member).in_directory(&self.path)?;
         placeholder::complete(&self.member).in_directory(&self.path)
     }
 
@@ -325,7 +327,7 @@ impl DataDir {
     }
 
     /// Notes damage in the file `identity`, so that no later start uses this data.
-    pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
+    fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
         let old = self.read()?;
         if old.damage.is_some() {
             return Ok(());

@@ -99,7 +99,8 @@ impl ServerBuilder {
     /// [`peer_listener`](Self::peer_listener) is used. Anyone who can reach that address can read and change all data,
     /// unless it requires certificates: see [`cert_dir`](Self::cert_dir).
     ///
-    /// [`start`](Self::start) waits for a majority, so start several members of one process with
+    /// [`start`](Self::start) waits for a majority, and at the first start for all members, so start several members of
+    /// one process with
     /// [`spawn`](Self::spawn):
     ///
     /// ```no_run

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use stentor_mvcc::engine::Engine;
-use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
+use stentor_node::{
+    Damage, Dialer, Disks, Joined, Node, Remembered, Sighting, StartError, Storage,
+};
 use tonic::async_trait;
 
 use super::wait::RepairWait;
@@ -19,6 +21,30 @@ pub(super) trait MemberData: Send + Sync {
     /// Returns the peer URLs of the other members, or `None` if none are recorded or they can't be
     /// read. Changes nothing.
     fn other_peer_urls(&self, config: &Config) -> Option<Vec<String>>;
+
+    /// Returns whether the operator has asked for an empty cluster, whatever shows that one existed.
+    fn starts_afresh(&self, _config: &Config) -> Result<bool, ServerFailure> {
+        Ok(false)
+    }
+
+    /// Describes data nearby that an empty cluster would hide. Changes nothing.
+    fn other_data(&self, _config: &Config) -> Result<Vec<String>, ServerFailure> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the cluster that this member has heard of since it lost its data, if any.
+    fn remembered_sighting(&self, _config: &Config) -> Result<Option<Sighting>, ServerFailure> {
+        Ok(None)
+    }
+
+    /// Records a sighting, until the member has data again.
+    fn remember_sighting(
+        &self,
+        _config: &Config,
+        _sighting: &Sighting,
+    ) -> Result<(), ServerFailure> {
+        Ok(())
+    }
 
     /// Completes a migration from etcd, if there is one. Returns the cluster to join if this member has imported
     /// nothing. Cancel safe.

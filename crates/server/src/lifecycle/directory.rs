@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_mvcc::engine::Engine;
-use stentor_node::{Dialer, Joined, Node, Storage};
+use stentor_node::{Dialer, Joined, Node, Sighting, Storage};
 use tokio::time::{Instant, sleep};
 use tonic::async_trait;
 use tracing::{error, warn};
@@ -14,7 +14,9 @@ use super::data::{MemberData, OpenedData};
 use super::wait::RepairWait;
 use super::{Host, ServerFailure, migration, removal, repair};
 use crate::config::{Config, InitialClusterState};
-use crate::data_dir::{self, Contents, DataDir, DataDirError, LocalStoreDir, Ownership, StartMode};
+use crate::data_dir::{
+    self, Contents, DataDir, DataDirError, LocalStoreDir, Ownership, StartMode, traces,
+};
 
 /// Interval at which changes of the membership are copied to the file `identity`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +45,22 @@ impl MemberData for DirectoryData {
         // Opening the directory reports the error.
         let contents = Contents::of(&config.data_dir, &config.wal_dir).ok()?;
         Some(contents.ownership()?.others.clone())
+    }
+
+    fn starts_afresh(&self, config: &Config) -> Result<bool, ServerFailure> {
+        Ok(traces::allows_empty_cluster(&config.data_dir)?)
+    }
+
+    fn other_data(&self, config: &Config) -> Result<Vec<String>, ServerFailure> {
+        Ok(traces::other_data(&config.data_dir, config.generation)?)
+    }
+
+    fn remembered_sighting(&self, config: &Config) -> Result<Option<Sighting>, ServerFailure> {
+        Ok(traces::remembered(&config.data_dir)?)
+    }
+
+    fn remember_sighting(&self, config: &Config, sighting: &Sighting) -> Result<(), ServerFailure> {
+        Ok(traces::remember(&config.data_dir, sighting)?)
     }
 
     async fn complete_migration(

@@ -117,6 +117,8 @@ pub(crate) struct Host {
     peer_listener: Mutex<Option<TcpListener>>,
     /// Serves other members on in-memory listeners while the member has no data. For tests and the simulation.
     serve_peers: Option<ServePeers>,
+    /// Peer URLs of the cluster that a member without data has heard of. `--initial-cluster` may lack them.
+    sighted_urls: Mutex<Vec<String>>,
     client_urls: Mutex<Vec<String>>,
     node: Arc<Mutex<Weak<Node>>>,
     reopen_audit_log: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,

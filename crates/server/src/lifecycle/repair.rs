@@ -11,7 +11,7 @@ use tracing::{error, info, warn};
 
 use super::ServerFailure;
 use super::wait::RepairWait;
-use crate::config::{Config, InitialClusterState};
+use crate::config::Config;
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
 
 /// Maximum number of repairs whose folders are kept. A disk that keeps damaging data needs an operator.
@@ -83,6 +83,7 @@ pub(super) async fn rejoin(wait: RepairWait<'_>) -> Result<Option<Joined>, Serve
     let RepairWait {
         config,
         dialer,
+        host,
         damage,
         ..
     } = wait;
@@ -98,7 +99,12 @@ pub(super) async fn rejoin(wait: RepairWait<'_>) -> Result<Option<Joined>, Serve
     if let Some(member) = &member {
         ensure_same_cluster(config, dialer, member).await?;
     }
-    if let Some(blocker) = repair_blocker(config, member.as_ref(), directory.earlier_repairs()?) {
+    // Prefer the recorded members, since the flags may still list members that have left the cluster.
+    let is_alone = match &member {
+        Some(member) => member.others.is_empty(),
+        None => config.node.initial_cluster.len() == 1 && host.sighted_urls.lock().is_empty(),
+    };
+    if let Some(blocker) = repair_blocker(config, is_alone, directory.earlier_repairs()?) {
         return Err(damage.unrepaired(blocker));
     }
 
@@ -106,11 +112,6 @@ pub(super) async fn rejoin(wait: RepairWait<'_>) -> Result<Option<Joined>, Serve
         .map(|member| trusted_state(member, damage))
         .unwrap_or_default();
     error!(error = %damage, keeps_log = remembered.log.is_some(), "repairing this member: asking the others for their data");
-    if config.initial_cluster_state == InitialClusterState::New && directory.contents()?.is_new() {
-        // Mark the empty directory as damaged. Otherwise a restart while no other member responds would mistake this
-        // member for a new one.
-        directory.note_damage(damage)?;
-    }
 
     // Ask the cluster before moving any file. If no majority is intact, this damaged data may be the best that is left.
     // The log also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its
@@ -203,15 +204,9 @@ pub(super) async fn ensure_same_cluster(
 /// Returns the reason why no automatic repair may be attempted, if there is one.
 fn repair_blocker(
     config: &Config,
-    member: Option<&Ownership>,
+    is_alone: bool,
     earlier_repairs: Vec<PathBuf>,
 ) -> Option<Unrepaired> {
-    // Prefer the recorded members, since the flags may still list members that have left the cluster.
-    let is_alone = match member {
-        Some(member) => member.others.is_empty(),
-        None => config.node.initial_cluster.len() == 1,
-    };
-
     if is_alone {
         Some(Unrepaired::Alone {
             salvage: salvage_command(config),

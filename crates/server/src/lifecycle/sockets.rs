@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::tls::{self, Acceptor, TlsError};
+use super::{Host, ServerFailure};
 use crate::config::Config;
 use crate::os::fd_limit::{self, Connections, TooFew};
 use crate::os::permissions;
@@ -23,6 +24,37 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between two attempts to bind.
 const BIND_PAUSE: Duration = Duration::from_millis(20);
+
+/// The sockets of a member that uses Raft.
+pub(super) struct MemberSockets {
+    pub(super) clients: ClientSockets,
+    pub(super) metrics_only: Vec<Bound>,
+    pub(super) peers: Vec<Bound>,
+}
+
+impl MemberSockets {
+    pub(super) async fn bind(
+        config: &mut Config,
+        host: &Host,
+    ) -> Result<MemberSockets, ServerFailure> {
+        let clients = ClientSockets::bind(config).await?;
+        // The member announces its client URLs when it starts, and a later bind must get the same ports.
+        clients.record_ports(config);
+        let metrics_only = bind(&config.listen_metrics_urls).await?;
+
+        let peer_listener = host.peer_listener.lock().take();
+        let peers = match peer_listener {
+            Some(listener) => vec![adopt_peer_listener(config, listener)?],
+            None => bind_peers(config).await?,
+        };
+
+        Ok(MemberSockets {
+            clients,
+            metrics_only,
+            peers,
+        })
+    }
+}
 
 /// The sockets for clients.
 #[derive(Default)]
@@ -170,7 +202,7 @@ pub(super) fn attach(
 }
 
 /// Wraps a socket that the embedding program bound for the member's only peer URL.
-pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
+fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
     let socket = TcpAcceptor::from_std(listener)?;
     let tls = config.listen_peer_urls.iter().any(Url::is_secure);
     Ok(Bound {

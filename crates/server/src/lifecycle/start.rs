@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use super::data::{MemberData, MemoryData, OpenedData};
 use super::discovery::discover;
-use super::sockets::{self, Bound, ClientSockets, bind, bind_peers};
-use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
+use super::sockets::{self, Bound, ClientSockets, MemberSockets, bind};
+use super::standby::{NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
 use super::wait::{RepairWait, warn_if_repair_stalls};
 use super::{Error, Host, ServerFailure, journal, relay};
-use crate::config::{Config, InitialClusterState, JournalConfig};
+use crate::config::{Config, JournalConfig};
 use crate::member::{Member, MemberOrigin, ServePeers};
 use crate::ops::audit::AuditLog;
 use crate::ops::metrics::MemberMetrics;
@@ -45,34 +45,6 @@ pub(super) enum ClientPorts {
     Bound(ClientSockets),
     /// A standby server refuses calls, and responds to health checks.
     OnStandby(Standby),
-}
-
-/// The sockets of a member that uses Raft.
-struct MemberSockets {
-    clients: ClientSockets,
-    metrics_only: Vec<Bound>,
-    peers: Vec<Bound>,
-}
-
-impl MemberSockets {
-    async fn bind(config: &mut Config, host: &Host) -> Result<MemberSockets, ServerFailure> {
-        let clients = ClientSockets::bind(config).await?;
-        // The member announces its client URLs when it starts, and a later bind must get the same ports.
-        clients.record_ports(config);
-        let metrics_only = bind(&config.listen_metrics_urls).await?;
-
-        let peer_listener = host.peer_listener.lock().take();
-        let peers = match peer_listener {
-            Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
-            None => bind_peers(config).await?,
-        };
-
-        Ok(MemberSockets {
-            clients,
-            metrics_only,
-            peers,
-        })
-    }
 }
 
 impl Member {
@@ -256,22 +228,23 @@ async fn try_start(
     let peer_tls = tls::for_peers(config, host)?;
 
     let dialer = &environment.dialer;
-    let mut is_new = joined.is_none() && data.is_new(config)?;
-    // A member without data asks the others before it creates any file, so that a refused start leaves nothing behind.
-    // Only they can tell a new member from one that lost its disk, which could vote twice in a term if it started as
-    // new.
-    if is_new && config.initial_cluster_state == InitialClusterState::Auto {
-        (sockets, joined) = discover_on_standby(config, dialer, host, &metrics, sockets).await?;
+    // A member without data asks the others before it creates a store, so that a refused start leaves none behind. Only
+    // they can tell a new member from one that lost its disk, which could vote twice in a term if it started as new.
+    let may_create = joined.is_none() && config.relay.is_none();
+    let mut is_new = may_create && data.is_new(config)?;
+    if is_new {
+        joined = discover(config, data, dialer, host, &metrics, &mut sockets).await?;
         // The wait has no limit, so the operator may have restored a snapshot meanwhile.
         is_new = data.is_new(config)?;
-        if !is_new {
-            joined = None;
-        }
-    } else if is_new {
-        joined = discover(config, dialer, host, &metrics, &mut sockets.peers).await?;
+        joined = joined.filter(|_| is_new);
     }
 
     let opened = open_data(config, data, dialer, joined.as_ref()).await?;
+    if may_create && !is_new && opened.is_unclaimed {
+        // An interrupted first start left files behind, so the discovery above was skipped.
+        joined = discover(config, data, dialer, host, &metrics, &mut sockets).await?;
+    }
+
     let clients = if opened.awaits_repair {
         // Receiving the store takes a while. Answer probes meanwhile, or a supervisor would kill the process.
         let detail = "receiving the data";
@@ -296,14 +269,13 @@ async fn try_start(
     // A store that belongs to no cluster yet needs its ids. A relay takes the cluster id of its source, which goes into
     // a clone of the settings because the next run may find another source.
     let mut config = Cow::Borrowed(&*config);
-    if joined.is_none() && opened.is_unclaimed {
-        if let Some(source) = &source {
-            let id = relay::cluster_id(source).await;
-            config.to_mut().node.cluster_id = Some(id);
-        } else if !is_new {
-            // An interrupted first start left files behind, so the discovery above was skipped.
-            joined = discover(&config, dialer, host, &metrics, &mut sockets.peers).await?;
-        }
+    if let Some(source) = &source
+        && opened.is_unclaimed
+    {
+        let node = &mut config.to_mut().node;
+        node.cluster_id = Some(relay::cluster_id(source).await);
+        // A relay's store is only a copy, so it takes the place of no cluster.
+        node.starts_afresh = true;
     }
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
@@ -321,34 +293,6 @@ async fn try_start(
         client_tls,
         peer_tls,
     })
-}
-
-/// Like [`discover`], but answers clients and probes from a standby server meanwhile. The standby consumes their
-/// sockets, so this returns newly bound ones.
-async fn discover_on_standby(
-    config: &Config,
-    dialer: &Dialer,
-    host: &Host,
-    metrics: &MemberMetrics,
-    sockets: MemberSockets,
-) -> Result<(MemberSockets, Option<Joined>), ServerFailure> {
-    let MemberSockets {
-        clients,
-        metrics_only,
-        mut peers,
-    } = sockets;
-
-    let detail = "waiting for the other members";
-    let standby = Standby::start(config, metrics, NO_DATA, detail, clients, metrics_only)?;
-    let joined = discover(config, dialer, host, metrics, &mut peers).await?;
-    standby.stop().await;
-
-    let sockets = MemberSockets {
-        clients: ClientSockets::bind(config).await?,
-        metrics_only: bind(&config.listen_metrics_urls).await?,
-        peers,
-    };
-    Ok((sockets, joined))
 }
 
 /// Opens the member's data. If a repair keeps the log, opens only the log, with an empty store in memory.

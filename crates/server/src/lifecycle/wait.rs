@@ -53,7 +53,11 @@ impl RepairWait<'_> {
         // An empty directory may be a volume that isn't mounted yet.
         let may_be_transient = damage.may_be_transient() || is_empty();
         let recheck_at = Instant::now() + recheck_after;
-        let mut rejoin = Rejoin::new(&config.node, dialer, remembered);
+        let mut remembered = remembered.clone();
+        remembered
+            .peer_urls
+            .extend(host.sighted_urls.lock().clone());
+        let mut rejoin = Rejoin::new(&config.node, dialer, &remembered);
         let mut peer_standby = None;
 
         let outcome = loop {

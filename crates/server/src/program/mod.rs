@@ -1,9 +1,10 @@
 //! What the program `stentor` adds to a [`Server`]: the logger, limits, signals, systemd and the exit status.
 //!
-//! Its other commands have a module each: `check` (`--check-config`), `demo`, `journal`, `migrate` and `salvage`.
+//! Its other commands have a module each: `check` (`--check-config`), `demo`, `init`, `journal`, `migrate` and `salvage`.
 
 mod check;
 mod demo;
+mod init;
 #[cfg(feature = "postgres")]
 mod journal;
 mod migrate;
@@ -44,6 +45,7 @@ pub fn main() -> ExitCode {
         ServerCommand::Run { config, warnings } => return run(&config, &warnings),
         ServerCommand::Check { config, warnings } => return check::run(&config, warnings),
         ServerCommand::Print(text) => Ok(text),
+        ServerCommand::Init { config } => init::run(&config),
         ServerCommand::Salvage {
             config,
             is_forced,

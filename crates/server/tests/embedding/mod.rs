@@ -148,6 +148,14 @@ async fn the_directory_of_a_store_is_refused_and_left_unchanged() {
 }
 
 #[tokio::test]
+async fn a_first_start_does_not_listen_for_an_earlier_cluster() {
+    let (listener, _) = peer_socket();
+    let never = ["--heartbeat-interval=5000", "--election-timeout=50000"];
+    let builder = Server::builder().in_memory().peer_listener(listener);
+    start(builder.flags(never)).await.shutdown().await.unwrap();
+}
+
+#[tokio::test]
 async fn an_invalid_source_is_reported_once() {
     let error = Server::builder()
         .in_memory()

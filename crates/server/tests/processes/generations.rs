@@ -4,13 +4,17 @@ use std::path::Path;
 
 use stentor_harness::process::Server;
 
-use crate::stentor;
-
-const AUTO: &str = "--initial-cluster-state=auto";
+use crate::{output, stentor};
 
 fn use_generation(server: &mut Server, volume: &Path, number: u64) {
     server.set_data_dir(volume.join(format!("data-{number}")));
-    server.flags = vec![AUTO.to_owned(), format!("--data-generation={number}")];
+    server.flags = vec![format!("--data-generation={number}")];
+}
+
+/// Allows an empty cluster in the server's generation, which stands in for a restore.
+fn init(server: &Server) {
+    let data_dir = format!("--data-dir={}", server.data_dir().display());
+    assert!(output(&["init", &data_dir]).status.success());
 }
 
 async fn assert_refused(server: &mut Server) {
@@ -25,6 +29,7 @@ async fn a_superseded_directory_serves_only_if_the_operator_means_it() {
     let mut server = Server::new(stentor(), &[]).unwrap();
     for number in [1, 2] {
         use_generation(&mut server, volume.path(), number);
+        init(&server);
         server.restart().unwrap();
     }
 
@@ -51,7 +56,10 @@ fn a_generation_that_has_never_served_supersedes_nothing() {
     // One member opens its new directory, but can't serve without the other.
     servers[1].kill();
     use_generation(&mut servers[0], volumes[0].path(), 2);
-    servers[0].flags.retain(|flag| flag != AUTO);
+    init(&servers[0]);
+    servers[0]
+        .flags
+        .push("--initial-cluster-state=new".to_owned());
     servers[0].spawn().unwrap();
     servers[0].wait_for_log("no leader").unwrap();
 

@@ -185,6 +185,10 @@ impl FaultInjector {
         self.open.push((now + time, fault, now));
     }
 
+    pub(crate) fn has_faults(&self) -> bool {
+        !self.open.is_empty()
+    }
+
     /// Ends all faults.
     pub(crate) fn end_all(
         &mut self,

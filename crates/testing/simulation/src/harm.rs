@@ -26,7 +26,10 @@ pub(crate) enum Harm {
     /// Makes a record of the store unreadable. The member may be running.
     DamageStore,
     EmptyStore,
+    /// The operator updates the flags of the member, which has a new disk.
     LoseDisk,
+    /// The member keeps the flags of its first start, although the cluster has grown since.
+    EmptyDirectory,
     /// Puts back an older copy.
     Older(CopiedFiles),
     /// Copies from another member.
@@ -78,6 +81,7 @@ impl Harm {
             Harm::DamageStore => &mut reached.stores_damaged,
             Harm::EmptyStore => &mut reached.stores_emptied,
             Harm::LoseDisk => &mut reached.disks_lost,
+            Harm::EmptyDirectory => &mut reached.grown_directories_emptied,
             Harm::Older(CopiedFiles::Directory) => &mut reached.older_directories,
             Harm::Older(_) => &mut reached.older_parts,
             Harm::Foreign(CopiedFiles::Directory) => &mut reached.foreign_directories,
@@ -121,7 +125,7 @@ impl Harm {
             },
             Harm::DamageStore => _ = disks.engine().damage_any(random.next()),
             Harm::EmptyStore => *disks = Disks::of(memory::Disk::new(), log),
-            Harm::LoseDisk => *disks = Disks::new(),
+            Harm::LoseDisk | Harm::EmptyDirectory => *disks = Disks::new(),
             Harm::Older(CopiedFiles::Store) | Harm::Foreign(CopiedFiles::Store) => {
                 *disks = Disks::of(other.engine().copy(), log)
             }

@@ -225,6 +225,9 @@ impl Incidents {
             .iter()
             .for_each(|host| host.disks.engine().write_back());
         let has_relays = state.relay(state.settings.members).is_some();
+        if let Some(steps) = self.plan_emptying(&voters, state) {
+            return Some(steps);
+        }
         match (self.theme, self.random.below(8)) {
             (Theme::Recovery, 0..=2) => Some(self.plan_restore(state)),
             // Without an operator who adds members, the cluster would stay at one.
@@ -238,6 +241,31 @@ impl Incidents {
 
     fn pause(&mut self, low: u64, high: u64) -> IncidentStep {
         IncidentStep::Pause(self.random.millis(low, high))
+    }
+
+    /// Sometimes empties the directory of an initial member whose flags are outdated. The others may be down when it starts.
+    fn plan_emptying(&mut self, voters: &[usize], state: &WorldState) -> Option<Vec<IncidentStep>> {
+        let is_initial = |host: &&usize| state.hosts[**host].role == HostRole::Initial;
+        let host = *voters.iter().find(is_initial)?;
+        let has_changed = state.changed_cluster.is_some() && voters.len() >= 3;
+        // Other damage updates the flags, so a member that knows only itself comes first.
+        if !has_changed || !(state.settings.members == 1 || self.random.one_in(4)) {
+            return None;
+        }
+
+        let mut others = Vec::from_iter(voters.iter().copied().filter(|other| *other != host));
+        if self.random.one_in(2) {
+            others.clear();
+        }
+        let mut steps = Vec::from_iter(others.iter().copied().map(IncidentStep::Kill));
+        steps.extend([
+            IncidentStep::Harm(host, Harm::EmptyDirectory),
+            IncidentStep::Start(host),
+            self.pause(500, 3_000),
+        ]);
+        steps.extend(others.into_iter().map(IncidentStep::Start));
+        steps.push(IncidentStep::AwaitHealth(host));
+        Some(steps)
     }
 
     fn plan_damage(
@@ -456,13 +484,14 @@ impl Incidents {
             IncidentStep::Scrub(host) => {
                 state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks)
             }
+            IncidentStep::AwaitHealth(host) if state.hosts[host].has_stopped_rival() => {
+                state.reached.grown_rivals_stopped += 1;
+                self.repeat_after(host, Harm::EmptyDirectory);
+            }
             // A member that lost its disk and reached no peer has bootstrapped a new cluster. Follow its advice to move
             // the directory away.
             IncidentStep::AwaitHealth(host) if state.is_in_another_cluster(host) => {
-                self.steps
-                    .insert(1, IncidentStep::Harm(host, Harm::LoseDisk));
-                self.steps.insert(2, IncidentStep::Start(host));
-                self.steps.insert(3, IncidentStep::AwaitHealth(host));
+                self.repeat_after(host, Harm::LoseDisk);
             }
             IncidentStep::AwaitHealth(host) => {
                 let host = &mut state.hosts[host];
@@ -475,6 +504,13 @@ impl Incidents {
             }
         }
         Ok(true)
+    }
+
+    /// Follows the current step with this harm, and with another wait for the host's health.
+    fn repeat_after(&mut self, host: usize, harm: Harm) {
+        self.steps.insert(1, IncidentStep::Harm(host, harm));
+        self.steps.insert(2, IncidentStep::Start(host));
+        self.steps.insert(3, IncidentStep::AwaitHealth(host));
     }
 
     /// Stops the member that a step concerns, if the step needs that.
@@ -521,14 +557,15 @@ impl Incidents {
         };
 
         *harm.counter(&mut state.reached) += 1;
-        if harm == Harm::LoseDisk || !state.flags_name_a_member(host) {
+        let keeps_flags = harm == Harm::EmptyDirectory;
+        if harm == Harm::LoseDisk || !(keeps_flags || state.flags_name_a_member(host)) {
             state.update_flags(host);
         }
 
         let host = &mut state.hosts[host];
         host.is_harmed = true;
         host.has_started_empty = false;
-        if harm == Harm::LoseDisk {
+        if matches!(harm, Harm::LoseDisk | Harm::EmptyDirectory) {
             host.damage = None;
         }
         harm.inflict(&mut host.disks, &other, &mut self.random);

@@ -22,6 +22,7 @@ mod received;
 mod relay;
 mod replica;
 mod restore;
+mod rivals;
 mod rollbacks;
 mod run;
 mod watchdog;

@@ -211,6 +211,14 @@ async fn run_member(
         };
 
     let node = &member.node;
+    let may_create_rival = {
+        let state = world.lock();
+        state.hosts[number].may_create_rival(state.settings)
+    };
+    if may_create_rival && node.view().members().iter().count() == 1 {
+        return run_rival(world, number, &member, early).await;
+    }
+
     received.has_started.store(true, Ordering::Relaxed);
     let end = Arc::new(Notify::new());
     {
@@ -223,6 +231,7 @@ async fn run_member(
             state.reached.joins_with_auto += 1;
         } else if repair.is_some() {
             state.reached.repairs += 1;
+            state.reached.grown_returns_after_calls += u64::from(may_create_rival);
             state.reached.damage_at_start += u64::from(!was_damaged);
             state.check_damage(number, "is repaired");
         }
@@ -293,6 +302,23 @@ async fn run_member(
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)
+}
+
+/// Runs a [rival](crate::rivals) until its host is killed. It gets no clients, since nothing can be promised to them.
+async fn run_rival(
+    world: &SimulatedWorld,
+    number: usize,
+    member: &Member,
+    listeners: Option<(SimulatedListener, Vec<SimulatedListener>)>,
+) -> turmoil::Result<Exit> {
+    world.trace_event(format_args!("m{number} runs a second cluster"));
+    world.lock().hosts[number].rival = Arc::downgrade(&member.node);
+
+    let (_, peers) = listeners.ok_or("a host that has lost its data has started before")?;
+    for listener in peers {
+        member.serve_peers(listener);
+    }
+    std::future::pending().await
 }
 
 /// Returns the configuration of the member on a host, which uses Raft unless it has a database.

@@ -97,6 +97,12 @@ reached! {
     stores_damaged,
     stores_emptied,
     disks_lost,
+    /// Directories that were emptied after the members had changed, under the flags of the first start.
+    grown_directories_emptied,
+    /// Members whose flags name only themselves, and which a call has led back to their cluster.
+    grown_returns_after_calls,
+    /// Clusters that such members have created by mistake, and which the real cluster has stopped.
+    grown_rivals_stopped,
     /// Older copies of a store or a log.
     older_parts,
     older_directories,
@@ -381,6 +387,7 @@ impl Reached {
         self.rows().into_iter().filter(move |(name, _)| match mode {
             Mode::Cluster => !name.starts_with("relay_") && !name.starts_with("journal_"),
             _ if name.starts_with("rollback") => mode == Mode::Rollbacks,
+            _ if name.starts_with("grown_") => false,
             Mode::Rollbacks => *name == "repairs",
             Mode::Relays => !name.starts_with("journal_") && !WITHOUT_RELAYS.contains(name),
             Mode::Journal(_) => !name.starts_with("relay_") && !WITHOUT_JOURNAL.contains(name),

@@ -14,6 +14,7 @@ use crate::faults::{self, FaultInjector, client_name, network};
 use crate::incidents::{Incidents, Theme};
 use crate::liveness::{Liveness, Stage};
 use crate::reached::Reached;
+use crate::rivals::RivalChecker;
 use crate::world::{HostRole, RunSettings, SimulatedWorld};
 use crate::{member, operator, relay, rollbacks, watcher};
 
@@ -21,6 +22,9 @@ const WATCHES: usize = 3;
 
 /// One in so many runs of a cluster has [rollbacks].
 const ROLLBACK_SHARE: u64 = 5;
+
+/// One in so many runs of a cluster begins with a single member, and grows.
+const GROWTH_SHARE: u64 = 7;
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,6 +158,7 @@ struct SimulationRun {
     faults: FaultInjector,
     database_faults: DatabaseFaults,
     incidents: Incidents,
+    rivals: RivalChecker,
     /// `None` if the database lies, since such runs are meant to fail in another way.
     liveness: Option<Liveness>,
     hosts: usize,
@@ -173,23 +178,26 @@ impl SimulationRun {
         };
         let mut sim = network(random.next(), scale.tick);
 
+        let grows = is_cluster && seed.is_multiple_of(GROWTH_SHARE);
         let theme = match random.below(8) {
+            _ if grows => Theme::Damage,
             0..=1 => Theme::None,
             2..=3 => Theme::Recovery,
             _ => Theme::Damage,
         };
         let members = match mode {
+            Mode::Cluster if grows => 1,
             Mode::Cluster if random.one_in(5) => 5,
             Mode::Journal(_) if random.one_in(2) => random.between(1, 4) as usize,
             _ => 3,
         };
-        let changes_members = is_cluster && random.one_in(2);
+        let changes_members = is_cluster && !grows && random.one_in(2);
         let relays = if with_relays {
             relay::draw(members, &mut random)
         } else {
             Vec::new()
         };
-        let hosts = if changes_members {
+        let hosts = if changes_members || grows {
             members + 2
         } else {
             members + relays.len()
@@ -199,6 +207,7 @@ impl SimulationRun {
             hosts,
             SimulationRun::draw_settings(seed, mode, members, &mut random),
         );
+        world.lock().regrows = grows;
         if let Mode::Journal(lie) = mode {
             world.lock().database = Some(SharedDatabase::new(hosts, lie, &mut random));
         }
@@ -261,6 +270,7 @@ impl SimulationRun {
             faults,
             database_faults,
             incidents,
+            rivals: RivalChecker::default(),
             liveness,
             hosts,
             scale,
@@ -391,6 +401,8 @@ impl SimulationRun {
                 // After a false report of a loss, members would be restarted in vain until the end.
                 return Err("the run was ended at this point".to_owned());
             }
+            self.rivals
+                .check(&state, self.faults.has_faults(), self.sim.elapsed())?;
             self.database_faults
                 .step(self.sim.elapsed(), &mut state, &mut self.disruptions);
         }

@@ -138,6 +138,8 @@ pub(crate) struct SimulatedHost {
     pub(crate) clock_ms: Arc<AtomicI64>,
     /// The running member.
     pub(crate) node: Weak<Node>,
+    /// The running member instead, if it has created a second cluster: see [`crate::rivals`].
+    pub(crate) rival: Weak<Node>,
     /// Metrics of the running member. The metrics of its predecessors were already added to [`Reached`].
     pub(crate) metrics: Option<MemberMetrics>,
     /// Reports the bytes that count against the running member's memory budget for clients.
@@ -155,6 +157,11 @@ impl SimulatedHost {
         self.has_served = false;
         self.is_harmed = false;
         self.forces_new_cluster = false;
+    }
+
+    /// Returns whether this host has lost its data, and has flags that name no other member.
+    pub(crate) fn may_create_rival(&self, settings: RunSettings) -> bool {
+        self.is_harmed && self.role == HostRole::Initial && settings.members == 1
     }
 
     pub(crate) fn has_served_as_member(&self) -> bool {

@@ -7,7 +7,7 @@ use stentor_state::{Members, StateStore};
 use stentor_transport::Url;
 use tracing::warn;
 
-use super::ids::{cluster_id, member_id, origin_of_file, restore_id, restored_token};
+use super::ids::{cluster_id, founders, member_id, origin_of_file, restore_id, restored_token};
 use super::lineage::new_lineage_id;
 use crate::environment::Environment;
 use crate::settings::NodeSettings;
@@ -136,18 +136,24 @@ fn prepare_new_cluster(
 ) -> Result<Identity, Error> {
     set_initial_position(store)?;
 
-    if settings.initial_cluster.len() > 1 {
-        let restore_id = store.view().lineage().restore_id;
+    let restore_id = store.view().lineage().restore_id;
+    let mut identity = if settings.initial_cluster.len() > 1 {
         let token = restored_token(&settings.initial_cluster_token, restore_id);
         let (identity, members) = members_with_token(settings, &token);
         store.set_members(&members)?;
-        Ok(identity)
+        identity
     } else {
         let identity = single_member(settings, environment);
         let own_member = own_record(settings, identity.member_id);
         store.begin_alone(own_member, new_lineage_id(environment))?;
-        Ok(identity)
+        identity
+    };
+
+    // An empty cluster that nobody has asked for may turn out to be a mistake.
+    if restore_id == 0 && !settings.starts_afresh {
+        identity.founders = founders(store.view().members());
     }
+    Ok(identity)
 }
 
 /// Warns if `--initial-cluster`, which is ignored now, names members that the cluster doesn't have. A member that was

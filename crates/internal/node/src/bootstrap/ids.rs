@@ -3,6 +3,7 @@
 use sha1::{Digest, Sha1};
 use stentor_proto::storagepb::Restore;
 use stentor_proto::{LogPosition, Revision};
+use stentor_state::Members;
 
 /// Computes the id of a member from its peer URLs. `now`, in seconds since 1970, distinguishes a member added later
 /// from an earlier one with the same URLs; it is `None` for the initial members.
@@ -49,6 +50,12 @@ pub(crate) fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
         hash.update(id.to_be_bytes());
     }
     id_from_hash(hash)
+}
+
+/// Computes a hash that stays the same from the creation of a cluster until it gains a voter, or removes a member that
+/// was added later.
+pub(crate) fn founders(members: &Members) -> u64 {
+    cluster_id(members.voters().chain(members.removed()))
 }
 
 /// Computes the id of a restore that has left a store at `revision` and `applied`. Members get the same id if they

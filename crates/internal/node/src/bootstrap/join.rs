@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use tracing::info;
 
-use super::identity::{Joined, initial_membership};
+use super::identity::Joined;
 use crate::environment::Dialer;
 use crate::error::Damage;
 use crate::settings::NodeSettings;
@@ -24,7 +24,7 @@ pub enum JoinError {
     #[error(
         "can't join the cluster, because --initial-cluster names no other member, and this one has no data. Check \
          --data-dir. After a loss of data, restore a backup. For a move from etcd, run `stentor migrate` first. To create \
-         an empty cluster, set --initial-cluster-state=new"
+         an empty cluster, set --initial-cluster-state=auto"
     )]
     Alone,
     /// No other member has responded.
@@ -144,33 +144,6 @@ pub(super) fn recency(response: &MembersResponse) -> (usize, usize) {
     let changes = response.members.len() + 2 * response.removed.len();
     let started = response.members.iter().filter(|member| has_started(member));
     (changes, started.count())
-}
-
-/// Ensures that no other member knows this one as already started: a member without data may only start a cluster if it
-/// is new. Members that don't respond are ignored, since they may be starting too.
-///
-/// The member is identified by its initial id, whatever its current URLs, or by its URLs: a restored cluster has other
-/// ids.
-///
-/// # Errors
-/// Returns [`JoinError::Damaged`] if another member knows this one as started.
-pub fn ensure_new<'a>(
-    settings: &'a NodeSettings,
-    dialer: &'a Dialer,
-) -> BoxFuture<'a, Result<(), JoinError>> {
-    Box::pin(async move {
-        let (identity, _) = initial_membership(settings);
-
-        for response in ask_all(settings, dialer).await? {
-            let is_removed = response.cluster_id == identity.cluster_id
-                && response.removed.contains(&identity.member_id);
-            if is_removed || had_data(settings, &identity, &response) {
-                check_version(settings, &response)?;
-                return Err(JoinError::Damaged(Damage::Empty));
-            }
-        }
-        Ok(())
-    })
 }
 
 /// Returns whether a response shows that this member, whose initial ids are `identity`, has had data.
@@ -297,6 +270,13 @@ pub(crate) fn has_own_peer_urls(settings: &NodeSettings, member: &MemberRecord) 
     own_urls.sort_unstable();
     urls.sort_unstable();
     urls == own_urls
+}
+
+/// Returns whether a call for `member` is meant for this one. An outdated address may lead a caller to any machine.
+pub(crate) fn is_meant(settings: &NodeSettings, member: &MemberRecord) -> bool {
+    let mut own_urls = settings.initial_advertise_peer_urls.iter();
+    own_urls.any(|url| member.peer_urls.iter().any(|known| known == url.as_str()))
+        || is_described(settings, member)
 }
 
 /// Returns whether the flags unambiguously describe `member`: by its name, and by its peer URLs or a client
@@ -480,7 +460,10 @@ fn check_all_named(settings: &NodeSettings, members: &[MemberRecord]) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::bootstrap::{Evidence, Founders, create_or_join};
 
     fn member(id: u64, url: &str) -> MemberRecord {
         MemberRecord {
@@ -599,8 +582,9 @@ mod tests {
         assert!(
             matches!(join(&settings, &dialer).await, Err(JoinError::Etcd(url)) if url == "http://a:1")
         );
+        let evidence = Evidence::new(&settings, Founders::Responding, None, None);
         assert!(matches!(
-            ensure_new(&settings, &dialer).await,
+            create_or_join(&evidence, &dialer, Duration::ZERO, &|_| {}).await,
             Err(JoinError::Etcd(_))
         ));
     }

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
 
+use super::evidence::lost_data_message;
 use super::identity::{Joined, KeptLog, initial_membership};
 use super::join::{ask, has_own_peer_urls, is_described, recency};
 use crate::environment::Dialer;
@@ -143,12 +144,6 @@ pub struct Rejoin<'a> {
     /// Ids of the cluster and of this member, once a response has shown them.
     ids: Option<(u64, u64)>,
     next_warning: Instant,
-}
-
-/// Returns the status message of a member that has lost all its data. Unlike that of a new member, it doesn't allow a
-/// new cluster.
-pub(super) fn lost_data_message(cluster_id: u64, member_id: u64) -> String {
-    format!("stentor: member {member_id:x} of cluster {cluster_id:x} has lost all its data")
 }
 
 fn is_advertised(settings: &NodeSettings, url: &str) -> bool {
@@ -389,7 +384,7 @@ fn own_id(
 }
 
 /// Finds this member in a response, by the most reliable evidence that there is.
-fn find_own<'a>(
+pub(super) fn find_own<'a>(
     settings: &NodeSettings,
     remembered: &Remembered,
     response: &'a MembersResponse,

@@ -216,6 +216,11 @@ impl Leadership {
         };
 
         let name = &self.local.settings.name;
+        if self.local.lineage_status.borrow().is_refused {
+            return format!(
+                "{name} doesn't serve, because another cluster serves in its place: see its log"
+            );
+        }
         let mut text = format!("{name} is starting, and waits for {awaited}");
         if !self.local.is_on_journal()
             && let Some(unreachable) = self.describe_unreachable_voters()

@@ -23,7 +23,7 @@ const READ_BYTES: u64 = 4 << 20;
 pub(super) fn fork_if_needed(
     store: &StateStore,
     log: &Log,
-    identity: &Identity,
+    identity: &mut Identity,
     settings: &NodeSettings,
     environment: &Environment,
 ) -> Result<(), StartError> {
@@ -53,6 +53,11 @@ pub(super) fn fork_if_needed(
         needs_bump,
     };
     store.fork(own_member, fork)?;
+
+    // The operator wants this data, whatever other clusters there are.
+    identity.founders = 0;
+    identity.rivals = None;
+    store.set_identity(identity)?;
 
     if settings.force_new_cluster {
         warn!(

@@ -59,7 +59,7 @@ pub(crate) fn open(
         store.set_identity(&identity)?;
     }
 
-    fork_if_needed(&store, &log, &identity, settings, environment)?;
+    fork_if_needed(&store, &log, &mut identity, settings, environment)?;
 
     let opened = OpenedStorage {
         store,

@@ -1,4 +1,4 @@
-//! `--initial-cluster-state auto`: the same flags create a cluster, and never create it a second time.
+//! By default, the same flags create a cluster, and never create it a second time.
 
 use std::fs;
 use std::time::Instant;
@@ -12,14 +12,13 @@ use super::{POLL_INTERVAL, QUICK, Written, connect, files, stentor};
 use crate::harness::TIMEOUT;
 use crate::http_get;
 
-const AUTO: &str = "--initial-cluster-state=auto";
-const WAITING: &str = "waiting until its cluster runs";
+pub(super) const WAITING: &str = "waiting until its cluster runs";
 
 fn unstarted(members: usize) -> Vec<Server> {
-    Server::new_cluster(stentor(), members, &[QUICK[0], QUICK[1], AUTO]).unwrap()
+    Server::new_cluster(stentor(), members, &QUICK).unwrap()
 }
 
-fn lose_data(server: &mut Server) {
+pub(super) fn lose_data(server: &mut Server) {
     server.kill();
     fs::remove_dir_all(server.data_dir()).unwrap();
 }
@@ -77,7 +76,7 @@ async fn empty_members_wait_for_the_one_that_may_have_data() {
 async fn a_late_member_gets_a_min_vote_position_without_counting_as_repaired() {
     let mut three = unstarted(3);
     for server in &mut three[..2] {
-        server.flags.retain(|flag| flag != AUTO);
+        server.flags.push("--initial-cluster-state=new".to_owned());
     }
     Server::start_all(&mut three[..2]).unwrap();
     let written = Written::to(&three[0]).await;
@@ -139,7 +138,8 @@ async fn the_snapshots_of_one_member_prevent_an_empty_cluster() {
         lose_data(server);
     }
     start_in_vain(&mut three);
-    assert_eq!(three[1].logged("has scheduled snapshots but no data"), 1);
+    assert_eq!(three[0].logged("has scheduled snapshots in"), 0);
+    assert!(three[1].logged("has scheduled snapshots in") > 0);
 
     fs::remove_dir_all(backups).unwrap();
     three[1].restart().unwrap();

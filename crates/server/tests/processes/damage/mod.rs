@@ -4,6 +4,7 @@ mod advice;
 mod auto;
 mod copies;
 mod files;
+mod founding;
 mod repair;
 mod runbooks;
 mod stores;

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use stentor_client::{Client, ErrorKind, KeyRange, Revision};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Peer, Server, free_url};
+use stentor_harness::process::{Peer, READY, Server, free_port, free_url};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -15,7 +15,7 @@ use stentor_proto::etcdserverpb::{
 
 use super::{ALL, put_until_done, start_three, until_logged};
 use crate::harness::{get, prefixed, put, revision};
-use crate::{channel, kv, retry, unstarted};
+use crate::{channel, http_get, kv, retry, unstarted};
 
 const KEYS: usize = 60;
 
@@ -150,6 +150,60 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     assert_eq!(grown.get_ref().count, 1);
     let all = members(&new).await;
     assert_eq!(all.iter().filter(|member| !member.is_learner).count(), 2);
+}
+
+/// Only one of the old members hears from the survivor, and tells the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_old_members_remember_that_one_has_continued_alone() {
+    const LEFT_BEHIND: &str = "has left this cluster, and continues alone";
+    let metrics_ports = [free_port(), free_port()];
+    let mut three = start_three(&[]);
+    put_until_done(&mut three.kv(0), "k", "old").await;
+    three.converge().await.unwrap();
+    for server in &mut three.servers {
+        server.kill();
+    }
+
+    three[2].flags = vec!["--force-new-cluster".to_owned()];
+    three[2].restart().unwrap();
+    put_until_done(&mut three.kv(2), "k", "new").await;
+    three[0].spawn().unwrap();
+    three[0].wait_for_log(LEFT_BEHIND).unwrap();
+    three[2].kill();
+
+    for (member, port) in metrics_ports.into_iter().enumerate() {
+        three[member].flags = vec![format!("--listen-metrics-urls=http://127.0.0.1:{port}")];
+        three[member].spawn().unwrap();
+    }
+    for (member, port) in metrics_ports.into_iter().enumerate() {
+        three[member].wait_for_log(LEFT_BEHIND).unwrap();
+        three[member].wait_for_log("established TCP").unwrap();
+        let has_leader = || http_get(port, "/metrics").contains("etcd_server_has_leader 1");
+        retry(async || has_leader().then_some(()).ok_or("no leader")).await;
+        let ready = http_get(port, "/readyz?verbose");
+        assert!(
+            ready.contains("another cluster serves in its place"),
+            "{ready}"
+        );
+        assert_eq!(three[member].logged(READY), 0);
+    }
+
+    // The operator gives up the survivor's writes.
+    std::fs::remove_dir_all(three[2].data_dir()).unwrap();
+    three[2].flags.clear();
+    three[2].spawn().unwrap();
+    for member in [0, 1] {
+        three[member].wait_for_log(READY).unwrap();
+    }
+    three[2].kill();
+    for member in [0, 1] {
+        three[member].spawn().unwrap();
+    }
+    for member in [0, 1] {
+        three[member].wait_for_log(READY).unwrap();
+        let found = retry(async || three.kv(member).range(get("k")).await).await;
+        assert_eq!(found.get_ref().kvs[0].value, "old");
+    }
 }
 
 /// Follows docs/guides/second-site.md.

@@ -1,25 +1,19 @@
 //! Calls of strangers at the peer port of a single node.
 
-use stentor_harness::process::{Peer, Server};
+use stentor_harness::process::{Peer, Server, free_url};
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{MembersRequest, PeerCall, Sender, peer_call};
 use tonic::transport::Endpoint;
 
-use super::start_three;
 use crate::harness::put;
 use crate::{kv, stentor};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_serves_whatever_strangers_say() {
-    let mut three = start_three(&[]);
-    three.servers[0].kill();
-    let url = three[0].peer.clone().unwrap().url;
+    let url = free_url();
     let mut single = Server::new(stentor(), &[]).unwrap();
     single.peer = Some(Peer::alone("single", &url));
     single.restart().unwrap();
-    single
-        .wait_for_log("it belongs to another cluster")
-        .unwrap();
     kv(&single).await.put(put("k", "v")).await.unwrap();
 
     // Anybody can learn the ids.

@@ -10,7 +10,10 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::Engine;
-use stentor_node::{Damage, Dialer, Environment, InitialCheckError, PeerIo, Received, Storage};
+use stentor_node::{
+    Damage, Dialer, Environment, Evidence, Founders, InitialCheckError, PeerIo, Received, Storage,
+    create_or_join,
+};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use stentor_server::member::Member;
@@ -278,9 +281,10 @@ impl TestCluster {
             .setup(number, &self.members(), InitialState::New)
             .config
             .node;
-        stentor_node::ensure_new(&settings, &self.dialer(number))
-            .await
-            .is_ok()
+        let evidence = Evidence::new(&settings, Founders::Responding, None, None);
+        let dialer = self.dialer(number);
+        let searching = create_or_join(&evidence, &dialer, Duration::ZERO, &|_| {});
+        matches!(searching.await, Ok(None))
     }
 
     /// Adds the next member and starts it. All members must be running.

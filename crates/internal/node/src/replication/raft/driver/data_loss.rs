@@ -9,7 +9,7 @@ use stentor_proto::peerpb::{CompareLogsResponse, LogMark, LogSummary};
 use stentor_proto::storagepb::{BeginLineage, Identity, Repair, log_entry::Op};
 use stentor_raft::Role;
 use stentor_state::StateView;
-use tracing::warn;
+use tracing::{error, warn};
 
 use super::Driver;
 use crate::bootstrap;
@@ -85,7 +85,22 @@ impl Driver {
             lineage_id: view.lineage().id,
             applied: view.applied().index,
             members: view.members().iter().cloned().collect(),
+            rivals: self.peers.rivals(),
         })
+    }
+
+    /// Writes the known rivals to the store, so that this member doesn't serve after a restart either.
+    pub(super) fn store_rivals(&self) {
+        let store = &self.local.store;
+        let stored = store.identity().and_then(|identity| {
+            store.set_identity(&Identity {
+                rivals: self.peers.rivals(),
+                ..identity.unwrap_or(self.local.identity)
+            })
+        });
+        if let Err(error) = stored {
+            error!(%error, "can't store that another cluster serves in place of this one: don't restart this member");
+        }
     }
 
     /// Passes the report of member `id` to the detector, and returns whether the two logs conflict.
@@ -197,6 +212,7 @@ impl Driver {
         });
         let identity = Identity {
             repair,
+            rivals: self.peers.rivals(),
             ..self.local.identity
         };
         let stored = self.local.store.set_identity(&identity);

@@ -361,6 +361,10 @@ impl Driver {
             Event::Transfer(to) => self.replica.transfer_leader(to),
             Event::DeclineLeadership => self.declines_leadership = true,
             Event::Purge => self.purge_after = 0,
+            Event::StoreRivals(reply) => {
+                self.store_rivals();
+                let _ = reply.send(());
+            }
             Event::Followers(reply) => {
                 let _ = reply.send(self.follower_progress());
             }

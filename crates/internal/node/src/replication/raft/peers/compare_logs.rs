@@ -57,6 +57,9 @@ impl LinkContext {
         let request = CompareLogsRequest {
             sender: Some(sender),
             log: Some(log),
+            members: self.local.view().members().iter().cloned().collect(),
+            is_in_service: self.local.raft_status.borrow().leader.is_some()
+                && self.local.lineage_status.borrow().may_serve(),
         };
         let response = match self.first_response(client.compare_logs(request)).await {
             Err(status) if says_empty(&status, self.local.identity.cluster_id, peer) => {
@@ -66,6 +69,7 @@ impl LinkContext {
             response => Box::new(response?),
         };
         self.refusals.accepted(&self.local, peer);
+        self.learn_of(response.rivals.unwrap_or_default()).await;
 
         let is_peer_leader = response.leader == Some(peer);
         let is_peer_outdated = response.is_outdated;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
+use stentor_proto::storagepb::Rivals;
 use stentor_raft::{Lane, ReplicaMessage};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -107,6 +108,15 @@ impl LinkContext {
         let (reply, replied) = oneshot::channel();
         self.send(event(reply)).await?;
         replied.await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Stops serving clients if these rivals are real, and returns once that is stored.
+    pub(super) async fn learn_of(&self, heard: Rivals) {
+        if self.refusals.add_rivals(&self.local, heard) {
+            // The driver may have stopped.
+            let _ = self.ask(Event::StoreRivals).await;
+            self.refusals.log_rivals(&self.local);
+        }
     }
 
     /// Forgets the failed transfers to a member, which also ends the pause after the last one.

@@ -46,6 +46,8 @@ pub(crate) enum Event {
     },
     /// The leader has committed a minimum vote position for this member.
     MinVotePosition(LogPosition),
+    /// Requests that the known rivals are written to the store. The reply comes once that was tried.
+    StoreRivals(oneshot::Sender<()>),
 }
 
 /// A store that another member has sent, and that is complete on disk.

@@ -6,11 +6,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Lineage;
+use stentor_proto::storagepb::{ForkedMember, Rivals};
 use stentor_state::StateView;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{error, warn};
 
+use super::rivals;
 use crate::local_state::{LineageStatus, LocalState};
 use crate::replication::calls::describe_lineage;
 
@@ -75,12 +78,25 @@ fn may_follow(new: Lineage, old: Lineage) -> bool {
     !(new.is_restored && old.knows_receiver)
 }
 
-/// The peers that refuse this member. Only responses on its outgoing connections count, since anybody can connect to
-/// it.
-#[derive(Default)]
+/// Returns the record of a rival, if `status` says that the member `peer` continues without this one.
+pub(super) fn forked_member(local: &LocalState, peer: u64, status: &Status) -> Option<Rivals> {
+    let forked = ForkedMember {
+        member_id: peer,
+        index: local.progress.committed().max(local.view().applied().index),
+    };
+    (status.message() == SUPERSEDED).then_some(Rivals {
+        forked: Some(forked),
+        earlier: None,
+    })
+}
+
+/// The peers that refuse this member, and the [rivals] of its cluster. Only responses on outgoing connections count as
+/// refusals, since anybody can connect to this member.
 pub(super) struct Refusals {
     /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
     by_member: Mutex<BTreeMap<u64, LineageRefusal>>,
+    /// Includes records that no longer apply.
+    rivals: watch::Sender<Rivals>,
 }
 
 struct LineageRefusal {
@@ -89,6 +105,56 @@ struct LineageRefusal {
 }
 
 impl Refusals {
+    /// Begins with the rivals that an earlier run has stored.
+    pub(super) fn new(local: &LocalState) -> Refusals {
+        let refusals = Refusals {
+            by_member: Mutex::default(),
+            rivals: watch::Sender::new(local.identity.rivals.unwrap_or_default()),
+        };
+        refusals.log_rivals(local);
+        refusals
+    }
+
+    /// Returns the rivals that keep this member from serving, if there are any.
+    pub(super) fn rivals(&self, local: &LocalState) -> Option<Rivals> {
+        let known = *self.rivals.borrow();
+        Some(rivals::in_force(known, local.id(), local.view().members()))
+            .filter(|rivals| *rivals != Rivals::default())
+    }
+
+    /// Adds those of the `heard` rivals that apply to this member, and returns whether any is new.
+    pub(super) fn add_rivals(&self, local: &LocalState, heard: Rivals) -> bool {
+        let view = local.view();
+        let in_force = |rivals| rivals::in_force(rivals, local.id(), view.members());
+        let heard = in_force(heard);
+
+        let is_news = self.rivals.send_if_modified(|known| {
+            let old = in_force(*known);
+            *known = Rivals {
+                forked: old.forked.or(heard.forked),
+                earlier: old.earlier.or(heard.earlier),
+            };
+            *known != old
+        });
+        if is_news {
+            self.update(local);
+        }
+        is_news
+    }
+
+    /// Returns once a rival is added. Cancel safe.
+    pub(super) async fn rivals_changed(&self) {
+        // This can't fail, since `self` keeps the sender.
+        let _ = self.rivals.subscribe().changed().await;
+    }
+
+    pub(super) fn log_rivals(&self, local: &LocalState) {
+        let rivals = self.rivals(local).unwrap_or_default();
+        if let Some((reason, help)) = rivals::explain(rivals, |id| local.name_of(id)) {
+            error!(help, "not serving clients, because {reason}");
+        }
+    }
+
     /// Records that the link to a member has failed with `status`, which may be a refusal.
     pub(super) fn failed(&self, local: &LocalState, peer: u64, status: &Status) {
         let reason = status.message();
@@ -165,7 +231,7 @@ impl Refusals {
         let new_status = LineageStatus {
             has_begun: view.lineage().id != 0,
             is_awaited: view.awaits_lineage(),
-            is_refused: is_superseded || lacks_majority,
+            is_refused: is_superseded || lacks_majority || self.rivals(local).is_some(),
         };
         local
             .lineage_status

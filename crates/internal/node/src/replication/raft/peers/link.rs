@@ -19,6 +19,7 @@ use tracing::{info, warn};
 use super::context::{LinkContext, REMOVED};
 use super::event::Event;
 use super::lane::{self, LaneReceiver, LaneSender, LaneStream};
+use super::lineage::forked_member;
 use crate::environment::KEEPALIVE;
 use crate::settings::NodeSettings;
 
@@ -225,6 +226,9 @@ impl LinkTask {
     /// Tells the driver that the member is unreachable, and notes if it has refused this one or reported its removal.
     async fn report_failure(&self, error: &Status) {
         let context = &self.context;
+        if let Some(forked) = forked_member(&context.local, self.to, error) {
+            context.learn_of(forked).await;
+        }
         context.refusals.failed(&context.local, self.to, error);
         if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
             context.local.removed.cancel();

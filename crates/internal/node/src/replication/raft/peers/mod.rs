@@ -8,6 +8,7 @@
 //! - `compare_logs.rs`: compares the logs of two members before they exchange messages.
 //! - `incoming.rs`: notices members that can't connect back.
 //! - `lineage.rs`: keeps members of different lineages apart.
+//! - `rivals.rs`: recognises other clusters that serve in place of this one.
 //! - `rejections.rs`: counts and logs invalid messages.
 //! - `send_store.rs`: sends a snapshot to a member that the log can't bring up to date.
 //! - `fetch_store.rs`: asks for a snapshot while this member has only its log.
@@ -22,6 +23,7 @@ mod lane;
 pub(super) mod lineage;
 mod link;
 mod rejections;
+mod rivals;
 mod send_store;
 
 use std::collections::BTreeMap;
@@ -30,10 +32,11 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use stentor_proto::peerpb::MembersResponse;
+use stentor_proto::peerpb::{CompareLogsRequest, MembersResponse};
+use stentor_proto::storagepb::Rivals;
 use stentor_raft::{Lane, ReplicaMessage};
 use stentor_state::StateStore;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -82,7 +85,7 @@ impl Peers {
                 integrity,
                 events,
                 entries,
-                refusals: Refusals::default(),
+                refusals: Refusals::new(&local),
                 incoming: IncomingStreams::default(),
                 compare_again: watch::Sender::default(),
                 failed_transfers: watch::Sender::default(),
@@ -125,6 +128,32 @@ impl Peers {
         if members.is_removed(own_id) {
             self.local.removed.cancel();
         }
+    }
+
+    /// Returns the other clusters that serve in place of this one, if there are any.
+    pub(crate) fn rivals(&self) -> Option<Rivals> {
+        self.context.refusals.rivals(&self.local)
+    }
+
+    /// Examines a call from another cluster or lineage, which may show that this cluster was created by mistake.
+    pub(crate) async fn examine_stranger(&self, call: &CompareLogsRequest) {
+        let local = &self.local;
+        let earlier = rivals::earlier_cluster(
+            call,
+            &local.identity,
+            &local.settings,
+            local.view().members(),
+        );
+        let heard = Rivals {
+            earlier,
+            forked: None,
+        };
+        self.context.learn_of(heard).await;
+    }
+
+    /// Returns once this member learns of another rival. Cancel safe.
+    pub(crate) async fn rivals_changed(&self) {
+        self.context.refusals.rivals_changed().await;
     }
 
     /// Returns whether there is a link to a member.
@@ -282,6 +311,14 @@ impl EffectListener for Peers {
             Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced
         ) {
             self.update_members();
+        }
+        if matches!(effect, Effect::StoreReplaced) && self.rivals().is_some() {
+            // The new store has the identity from the start of its transfer. If the queue is full, the rivals are stored
+            // when they are next heard of.
+            let _ = self
+                .context
+                .events
+                .try_send(Event::StoreRivals(oneshot::channel().0));
         }
     }
 }

@@ -41,6 +41,9 @@ use crate::node::Node;
 use crate::replication::calls;
 use crate::storage::Received;
 
+/// Message with which the streams of other members end when this one stops serving clients.
+const HAS_RIVAL: &str = "stentor: another cluster serves in place of this one";
+
 /// Returns the gRPC service for the other members, which serves `node` until `stop`. The stores that they send are
 /// written to `received`. A node on a journal has no such service, so its routes are empty.
 pub fn peer_service(
@@ -109,6 +112,12 @@ impl PeerService {
             return Err(Status::permission_denied(message));
         }
         Ok(sender.member_id)
+    }
+
+    /// Returns whether the sender belongs to another cluster or lineage.
+    fn is_stranger(&self, sender: Sender) -> bool {
+        sender.cluster_id != self.node.identity().cluster_id
+            || lineage::check(&self.node.view(), sender.member_id, sender.lineage).is_err()
     }
 
     fn check_lineage(&self, from: u64, their_lineage: Option<Lineage>) -> Result<(), Status> {
@@ -258,6 +267,8 @@ impl Peer for PeerService {
             let result = tokio::select! {
                 result = service.receive_messages(from, lineage, requests) => result,
                 () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
+                // The sender compares the logs when it connects again, and so learns of the rival too.
+                () = service.peers.rivals_changed() => Err(Status::unavailable(HAS_RIVAL)),
                 () = responses.closed() => Ok(()),
                 () = send_keepalives(&service.node.local.progress, &responses) => Ok(()),
             };
@@ -353,6 +364,9 @@ impl Peer for PeerService {
         request: Request<CompareLogsRequest>,
     ) -> Result<Response<CompareLogsResponse>, Status> {
         let request = request.into_inner();
+        if self.is_stranger(request.sender.unwrap_or_default()) {
+            self.peers.examine_stranger(&request).await;
+        }
         let id = self.check_sender(request.sender.as_ref()).await?;
 
         let report = self

@@ -1,0 +1,26 @@
+//! The command `stentor init`, which allows an empty cluster in place of an earlier one.
+
+use super::output::CommandResult;
+use crate::config::Config;
+use crate::data_dir::{Contents, traces};
+use crate::os::permissions;
+
+/// Lets the next start create an empty cluster. Fails if the member has data, which this command never touches.
+pub(super) fn run(config: &Config) -> CommandResult {
+    permissions::set_umask();
+
+    let path = config.data_dir.display();
+    if !Contents::of(&config.data_dir, &config.wal_dir)?.is_new() {
+        return Err(format!(
+            "{path} has the data of a member, and nothing was changed. To begin an empty cluster, stop all members, \
+             move their data directories away, and run this command again"
+        )
+        .into());
+    }
+
+    traces::allow_empty_cluster(&config.data_dir)?;
+    Ok(format!(
+        "The member in {path} may now create an empty cluster. Do the same for the other members in \
+         --initial-cluster, and then start or restart them all.\n"
+    ))
+}
