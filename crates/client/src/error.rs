@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::fmt;
 
 use stentor_conventions::debug_fields;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::kv::InvalidKeys;
 use stentor_proto::{EtcdError, Revision};
 use tonic::Code;
@@ -198,10 +199,11 @@ impl Error {
     }
 
     /// Creates the error of an operation that has found an internal invariant violated.
-    pub(crate) fn internal() -> Error {
+    pub(crate) fn internal(violation: Violation) -> Error {
+        let detail = violation.detail();
         Error::with(
             ErrorKind::Other,
-            "internal error of the client, please report it",
+            format!("internal error of the client, please report it: {detail}"),
         )
     }
 

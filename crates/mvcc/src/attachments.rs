@@ -5,7 +5,7 @@ use std::{panic, thread};
 
 use bytes::Bytes;
 use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
-use stentor_conventions::invariant;
+use stentor_conventions::audit;
 use stentor_conventions::invariants::should_audit;
 use stentor_proto::kv::LeaseId;
 
@@ -109,17 +109,17 @@ impl Attachments {
             listed += keys.size();
             for key in keys {
                 let named = self.lease_of(key);
-                invariant!(
+                audit!(
                     named == Some(*lease),
                     "lease {lease} lists the key {key:?}, whose lease is {named:?}"
                 );
-                invariant!(
+                audit!(
                     exists(key, *lease),
                     "the key {key:?} is attached to lease {lease}, but one of them is gone"
                 );
             }
         }
-        invariant!(
+        audit!(
             listed == self.by_key.size(),
             "{} keys have a lease, but the leases list {listed}",
             self.by_key.size()

@@ -25,7 +25,7 @@ macro_rules! table {
         /// Exceptions are [`RequestTooManyRequests`](Self::RequestTooManyRequests) and
         /// [`MemberNotEnoughStarted`](Self::MemberNotEnoughStarted), which etcd sends with code Unknown.
         ///
-        /// Only Stentor sends [`Frozen`](Self::Frozen).
+        /// Only Stentor sends [`Frozen`](Self::Frozen) and [`Internal`](Self::Internal).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
         #[non_exhaustive]
         #[allow(missing_docs)]
@@ -115,6 +115,7 @@ table! {
     Canceled Canceled "etcdserver: request canceled",
     DeadlineExceeded DeadlineExceeded "etcdserver: context deadline exceeded",
     Frozen Unavailable "stentor: the cluster is frozen for a move to etcd, and accepts no changes",
+    Internal FailedPrecondition "stentor: the request was refused because of an internal error, please report it",
 }
 
 impl EtcdError {

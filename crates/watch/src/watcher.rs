@@ -1,4 +1,5 @@
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_mvcc::Record;
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
@@ -124,14 +125,15 @@ impl Watcher {
     }
 
     /// Moves the cursor to `next`. The watcher must have received all of its events below that revision.
-    pub(crate) fn advance_to(&mut self, next: Revision) {
+    pub(crate) fn advance_to(&mut self, next: Revision) -> Result<(), Violation> {
         invariant!(
             next >= self.from,
             "the cursor of watcher {} moves back from {} to {next}",
             self.id,
             self.from
-        );
+        )?;
         self.from = next;
+        Ok(())
     }
 
     /// Moves the cursor past a revision that a relay's source has named, unless it is past that revision already.

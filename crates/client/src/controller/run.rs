@@ -374,7 +374,9 @@ impl<T: Send + Sync + 'static> ControllerTerm<T> {
                     if let Some(Ok(changed)) = changes.changed().now_or_never() {
                         schedule_changes(schedule, changed);
                     }
-                    schedule.finished(&key, outcome, Instant::now(), random);
+                    if let Err(violation) = schedule.finished(&key, outcome, Instant::now(), random) {
+                        exit_result = Some(Err(Error::internal(violation)));
+                    }
                 }
                 changed = changes.changed(), if exit_result.is_none() => match changed {
                     Ok(changed) => schedule_changes(schedule, changed),

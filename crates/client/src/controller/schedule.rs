@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
+use stentor_conventions::{bug, harmless_bug};
 use tokio::time::Instant;
 
 use crate::transport::{Backoff, Random, RetryDelays};
@@ -206,8 +207,9 @@ impl<V: Clone> Schedule<V> {
         }
         let (_, key) = self.ready.pop_first()?;
         let Some(scheduled) = self.keys.get_mut(&key) else {
-            bug!("{key:?} is ready, but unknown");
-            return None;
+            // An unknown key needs no run.
+            harmless_bug!("{key:?} is ready, but unknown");
+            return self.next_run(now);
         };
 
         scheduled.phase = KeyPhase::Running {
@@ -237,21 +239,20 @@ impl<V: Clone> Schedule<V> {
             .is_some_and(|scheduled| scheduled.echoed_runs == LOOP_RUNS)
     }
 
-    /// Records the end of a run, and decides when the key runs next.
+    /// Records the end of a run, and decides when the key runs next. After an error, the controller must end: it
+    /// could miss a change of the key, or run the key twice at once.
     pub(super) fn finished(
         &mut self,
         key: &Bytes,
         outcome: RunOutcome,
         now: Instant,
         random: &mut Random,
-    ) {
+    ) -> Result<(), Violation> {
         let Some(scheduled) = self.keys.get_mut(key) else {
-            bug!("{key:?} has finished, but is unknown");
-            return;
+            return Err(bug!("{key:?} has finished, but is unknown"));
         };
         let KeyPhase::Running { cleanup, changed } = scheduled.phase else {
-            bug!("{key:?} has finished, but was not running");
-            return;
+            return Err(bug!("{key:?} has finished, but was not running"));
         };
 
         self.running -= 1;
@@ -270,7 +271,8 @@ impl<V: Clone> Schedule<V> {
 
             let not_before = now + pause.min(CHANGE_DELAY);
             let until = if changed { not_before } else { now + pause };
-            return self.schedule_at(key, until, not_before);
+            self.schedule_at(key, until, not_before);
+            return Ok(());
         }
 
         scheduled.failures = 0;
@@ -287,6 +289,7 @@ impl<V: Clone> Schedule<V> {
         } else {
             scheduled.phase = KeyPhase::Idle;
         }
+        Ok(())
     }
 
     /// Returns the earliest time at which a waiting key is due.
@@ -402,7 +405,8 @@ mod tests {
 
         fn finish(&mut self, key: &'static str, outcome: RunOutcome) {
             self.schedule
-                .finished(&key.into(), outcome, self.now, &mut self.random);
+                .finished(&key.into(), outcome, self.now, &mut self.random)
+                .unwrap();
         }
     }
 

@@ -68,8 +68,9 @@ impl Ownership {
         let Some(ownership) =
             Ownership::enter(client, name, session, value, QueueWait::ForTurn).await?
         else {
-            bug!("stopped waiting in the queue {name:?}");
-            return Err(Error::internal());
+            return Err(Error::internal(bug!(
+                "stopped waiting in the queue {name:?}"
+            )));
         };
         Ok(ownership)
     }

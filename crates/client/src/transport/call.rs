@@ -292,8 +292,7 @@ impl Core {
 }
 
 fn wrong_response_type(plan: Plan) -> Error {
-    bug!("the response to {} has another type", plan.request);
-    Error::internal()
+    Error::internal(bug!("the response to {} has another type", plan.request))
 }
 
 debug_fields!(Core {

@@ -1,6 +1,7 @@
 //! Connects a group with its gRPC stream, and reports failures to the endpoint pool and to observers.
 
 use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -147,8 +148,9 @@ impl GroupDriver {
         let endpoint = opened.connection.endpoint.clone();
         self.token = Some(opened.token);
         let Some(stream) = &mut self.stream else {
-            bug!("a stream to {endpoint} was opened that nobody has requested");
-            return;
+            return self.start_over(bug!(
+                "a stream to {endpoint} was opened that nobody has requested"
+            ));
         };
 
         stream.connection = Some(opened.connection);
@@ -172,13 +174,19 @@ impl GroupDriver {
     /// Sends a request on the stream.
     pub(super) fn send(&mut self, request: WatchRequest) {
         let Some(stream) = &self.stream else {
-            bug!("no stream for the request {request:?}");
-            let now = Instant::now();
-            return self.group.handle_break(Error::internal(), now, now);
+            return self.start_over(bug!("no stream for the request {request:?}"));
         };
 
         // If the stream has ended, its task reports that.
         stream.requests.send(request).ok();
+    }
+
+    /// Ends the stream because of a violated invariant. The watchers resume on a new one.
+    pub(super) fn start_over(&mut self, violation: Violation) {
+        let now = Instant::now();
+        self.close();
+        self.group
+            .handle_break(Error::internal(violation), now, now);
     }
 
     /// Records the version of the stream's member, and warns if that version has known watch bugs.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_conventions::bug;
+use stentor_conventions::{bug, harmless_bug};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
 use tokio::sync::mpsc;
@@ -378,7 +378,8 @@ impl Hub {
         };
 
         let Some((id, watcher)) = self.awaiting_token.remove(&task) else {
-            bug!("no watcher waits for the token of task {task}");
+            // Nobody needs the token.
+            harmless_bug!("no watcher waits for the token of task {task}");
             return;
         };
 
@@ -566,7 +567,8 @@ impl Hub {
     /// Spawns the task that opens and reads a new stream for a group.
     fn open_stream(&mut self, id: GroupId) {
         let Some(driver) = self.groups.get_mut(&id) else {
-            bug!("opening a stream for group {id}, which does not exist");
+            // No watcher needs the stream.
+            harmless_bug!("opening a stream for group {id}, which does not exist");
             return;
         };
         driver.epoch += 1;
@@ -603,12 +605,15 @@ impl Hub {
 
     /// Requests the version of the stream's member.
     fn request_version(&mut self, id: GroupId) {
-        let driver = self.groups.get(&id);
-        let connection = driver.and_then(GroupDriver::connection).cloned();
-        let (Some(driver), Some(connection)) = (driver, connection) else {
+        let Some(driver) = self.groups.get_mut(&id) else {
+            // No watcher needs the version.
+            return harmless_bug!("the version is requested for group {id}, which does not exist");
+        };
+        let Some(connection) = driver.connection().cloned() else {
             // Progress notifications would be ignored as long as the version is unknown.
-            bug!("the version is requested, but group {id} has no open stream");
-            return;
+            return driver.start_over(bug!(
+                "the version is requested, but group {id} has no open stream"
+            ));
         };
 
         let core = self.core.clone();

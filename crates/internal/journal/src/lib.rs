@@ -28,7 +28,7 @@
 //! let now = Duration::ZERO;
 //! let mut applied = Vec::new();
 //! while !protocol.is_idle() {
-//!     let response = database.exchange(protocol.begin(now, "".into())).await?;
+//!     let response = database.exchange(protocol.begin(now, "".into())?).await?;
 //!     applied.extend(protocol.finish(now, response)?.rows.into_iter().flat_map(|row| row.entries));
 //! }
 //! assert_eq!(applied, ["hello"]);

@@ -20,15 +20,16 @@ impl From<ProposeError> for Status {
             ProposeError::NeedsVersion { .. } | ProposeError::MembersComeAndGo => {
                 Status::failed_precondition(error.to_string())
             }
+            // The outcome of a write is unknown, and another member may still work.
+            ProposeError::Halted(Halt::Journal(_) | Halt::Internal(_)) => EtcdError::Stopped.into(),
+            ProposeError::Halted(halt) if halt.is_internal() => EtcdError::Stopped.into(),
             ProposeError::Halted(Halt::Store(error)) => store_status(error),
             ProposeError::Halted(Halt::Log(error)) => log_status(&error),
-            // The outcome of a write is unknown, and another member may still work.
-            ProposeError::Halted(Halt::Journal(_)) => EtcdError::Stopped.into(),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),
             ProposeError::Halted(Halt::Damaged(_)) => {
                 Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1)
             }
-            ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => internal(error),
+            ProposeError::Internal(_) => internal(error),
         }
     }
 }

@@ -145,8 +145,7 @@ impl Writes {
         entry: Box<LogEntry>,
     ) -> Result<AdmittedWrite, ProposeError> {
         let Some(op) = &entry.op else {
-            bug!("a write has no operation");
-            return Err(ProposeError::Internal);
+            return Err(bug!("a write has no operation").into());
         };
 
         // 1. Quota and validation.

@@ -1,5 +1,7 @@
 //! Errors of a replica.
 
+use stentor_conventions::invariants::Violation;
+
 use crate::log::{LogError, LogPosition, ReadError};
 
 /// Error of a replica. After any error but [`ReplicaError::Stalled`] the member must be restarted.
@@ -40,6 +42,9 @@ pub enum ReplicaError {
     /// The Raft library returned an error, which means a bug in this program.
     #[error("the Raft library has failed: {0}")]
     Library(String),
+    /// An invariant is violated. What it guards was neither sent nor written.
+    #[error(transparent)]
+    Internal(#[from] Violation),
     /// A committed entry contains an invalid membership change.
     #[error("entry {index} of the log contains an unreadable membership change: {cause}")]
     Change {
@@ -54,6 +59,7 @@ impl From<LogError> for ReplicaError {
     fn from(error: LogError) -> ReplicaError {
         match error {
             LogError::Exhausted(_) => ReplicaError::Stalled(error),
+            LogError::Internal(violation) => ReplicaError::Internal(violation),
             _ => ReplicaError::Log(error),
         }
     }

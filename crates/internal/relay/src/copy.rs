@@ -343,8 +343,7 @@ fn report_interruption(relay: &Relay, interruption: &Interruption) {
 /// Reports a watch that ended without an error. That is a bug: only a cancelled watch ends like that, and the relay
 /// never cancels its watch.
 pub(crate) fn ended_without_error() -> CopyError {
-    bug!("the watch of the source has ended without an error");
-    Halt::Internal("the watch of the source has ended").into()
+    Halt::from(bug!("the watch of the source has ended without an error")).into()
 }
 
 /// Changes that were received, but not applied yet.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use prost::Message;
+use stentor_conventions::bug;
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Batch, Engine, Family};
 use stentor_proto::EtcdError;
@@ -205,7 +206,7 @@ impl Members {
     /// Returns a member that [`Members::check`] has found.
     fn checked_member_mut(&mut self, id: u64) -> Result<&mut MemberRecord, Error> {
         self.by_id.get_mut(&id).ok_or_else(|| {
-            Error::bug(format!(
+            Error::bug_in_request(bug!(
                 "the membership change of {id:x} was checked, but there is no such member"
             ))
         })

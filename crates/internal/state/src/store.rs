@@ -4,9 +4,9 @@ use std::sync::Arc;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::internal::{ResponseGuard, work};
 use stentor_mvcc::{Error, LogPosition, Options};
-use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::{EtcdError, Revision};
 
 use crate::apply::evaluate;
 use crate::tables::ApplyGroup;
@@ -146,6 +146,9 @@ impl StateStore {
     /// Key-value pairs that only the responses need are not read here, where they would delay other writes. The caller
     /// reads them later.
     ///
+    /// An entry that fails with [`Error::BugInRequest`] is refused with [`EtcdError::Internal`]. Otherwise it would stop
+    /// all members, and again after each restart.
+    ///
     /// # Errors
     /// Passes an error to `respond` if the store can't apply entries. The group then has no visible effect.
     pub fn apply_and_respond<I: ApplyInput, T>(
@@ -155,17 +158,52 @@ impl StateStore {
         respond: impl FnOnce(Result<Vec<(I, ApplyOutcome)>, Error>) -> T,
     ) -> T {
         let _responding = ResponseGuard::new(&self.mvcc);
-        let outcomes = self.mvcc.write(|group| {
-            group.applied = last;
+        let mut inputs = inputs.into_iter();
+        let mut outcomes = Vec::new();
 
-            let mut outcomes = Vec::new();
-            for mut input in inputs {
-                let outcome = self.apply_input(group, &mut input)?;
-                outcomes.push((input, outcome));
+        // A failed entry may have changed the group. Starting over spares all other entries the cost of a savepoint.
+        loop {
+            let written = self.mvcc.write(|group| {
+                group.applied = last;
+                self.apply_again(group, &mut outcomes)?;
+
+                for mut input in inputs.by_ref() {
+                    match self.apply_input(group, &mut input) {
+                        Ok(outcome) => outcomes.push((input, outcome)),
+                        Err(error) => {
+                            outcomes.push((input, Err(EtcdError::Internal)));
+                            return Err(error);
+                        }
+                    }
+                }
+                Ok(())
+            });
+
+            if !matches!(written, Err(Error::BugInRequest { .. })) {
+                return respond(written.map(|()| outcomes));
             }
-            Ok(outcomes)
-        });
-        respond(outcomes)
+        }
+    }
+
+    /// Evaluates the entries of a discarded group again, except for those that have failed.
+    fn apply_again(
+        &self,
+        group: &mut ApplyGroup<'_>,
+        outcomes: &mut [(impl ApplyInput, ApplyOutcome)],
+    ) -> Result<(), Error> {
+        for (input, outcome) in outcomes {
+            if matches!(outcome, Err(EtcdError::Internal)) {
+                input.set_checksum(group.checksum());
+                continue;
+            }
+
+            *outcome = match self.apply_input(group, input) {
+                // It has worked before, so other members may not fail.
+                Err(Error::BugInRequest { detail }) => return Err(Error::Bug { detail }),
+                applied => applied?,
+            };
+        }
+        Ok(())
     }
 
     /// Evaluates one entry of a group, and reports its work and the checksum after it to the input.

@@ -189,6 +189,16 @@ impl Budget {
         }
     }
 
+    /// Closes a connection whose account is wrong, so that no other connection is closed for it.
+    #[cold]
+    fn write_off(&self, account: &MemoryAccount, part: usize) {
+        let was_closed = account.0.is_closed.swap(true, Relaxed);
+        self.update(account, part);
+        if !was_closed {
+            self.close(&account.0);
+        }
+    }
+
     /// Removes connections from the ledger of buffers until the rest fits into the budget. Returns those to close.
     fn evict(&self, ledgers: &mut Ledgers, now: Instant) -> Vec<MemoryAccount> {
         let mut evicted = Vec::new();
@@ -488,12 +498,14 @@ impl Charge {
         // The budget counts whole blocks, so its lock is needed only when their number changes.
         let part = self.purpose.part();
         let held_before = balance.held[part].fetch_add(delta, Relaxed);
-        invariant!(
+        let checked = invariant!(
             previous_bytes <= held_before,
             "a charge for {:?} had {previous_bytes} bytes, but its part of the account had only {held_before}",
             self.purpose
         );
-        if whole_blocks(held_before) != whole_blocks(held_before.wrapping_add(delta)) {
+        if checked.is_err() {
+            budget.write_off(&self.account, part);
+        } else if whole_blocks(held_before) != whole_blocks(held_before.wrapping_add(delta)) {
             budget.update(&self.account, part);
         }
 

@@ -3,6 +3,7 @@
 pub(crate) mod engine;
 
 use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::EtcdError;
 
 use self::engine::EngineError;
@@ -39,9 +40,17 @@ pub enum Error {
         /// Description of the unsupported feature.
         detail: String,
     },
-    /// The program has a bug. Nothing was changed. Retries can fail in the same way.
+    /// The program has a bug. Nothing was changed. Retries can fail in the same way. A copy of the store in another
+    /// process may not have failed, so a member that gets this error for an entry of its log must stop.
     #[error("internal error, please report it: {detail}")]
     Bug {
+        /// The violated invariant.
+        detail: String,
+    },
+    /// Like [`Error::Bug`], but the failure follows from the request and the stored data alone, so every copy of the
+    /// store fails in the same way. The group can be evaluated again without this request.
+    #[error("internal error, please report it: {detail}")]
+    BugInRequest {
         /// The violated invariant.
         detail: String,
     },
@@ -80,9 +89,17 @@ impl Error {
     #[cold]
     #[track_caller]
     pub fn bug(detail: impl Into<String>) -> Error {
-        let detail = detail.into();
-        bug!("{detail}");
+        let detail = bug!("{}", detail.into()).detail().to_owned();
         Error::Bug { detail }
+    }
+
+    /// Creates an [`Error::BugInRequest`]. The check must not depend on anything that differs between members, such as
+    /// the shape of an index, a setting, or who waits for the response: a member that alone refused a write would lose
+    /// it.
+    #[cold]
+    pub fn bug_in_request(violation: Violation) -> Error {
+        let detail = violation.detail().to_owned();
+        Error::BugInRequest { detail }
     }
 
     /// Creates the error for records that are corrupt or contradict each other.

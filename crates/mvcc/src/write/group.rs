@@ -5,6 +5,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stentor_conventions::invariant;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
@@ -381,12 +382,15 @@ impl<E: Extension> Group<'_, E> {
         let deferred = mem::take(&mut self.deferred);
 
         if self.changes > 0 {
-            self.is_incomplete |= response.is_err();
-            if let Err(Error::Refused(error)) = response {
-                return Err(Error::bug(format!(
-                    "a write refused with {error:?} has made changes"
-                )));
-            }
+            let checked = invariant!(
+                !matches!(response, Err(Error::Refused(_))),
+                "a write is refused with {:?} after it has changed the key {:?}",
+                response.as_ref().err(),
+                self.records.last().map(Record::key_bytes)
+            );
+            self.is_incomplete |= response.is_err() || checked.is_err();
+            checked.map_err(Error::bug_in_request)?;
+
             self.revision = self.revision.next();
             self.changes = 0;
         }
@@ -462,7 +466,16 @@ impl<E: Extension> Group<'_, E> {
 
     /// Records the read of a range, which was checked before, and returns what is known of its response.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Error> {
-        self.defer_range(Field::Kvs, range)?;
+        match self.defer_range(Field::Kvs, range) {
+            // Only the member that awaits the response would refuse the transaction.
+            Err(Error::Refused(error)) => {
+                return Err(Error::bug(format!(
+                    "a checked range is refused with {error:?}"
+                )));
+            }
+            deferred => deferred?,
+        }
+
         Ok(RangeResponse {
             header: Some(revision_header(self.current())),
             ..RangeResponse::default()

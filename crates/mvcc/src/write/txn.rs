@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use stentor_conventions::bug;
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
@@ -58,7 +59,7 @@ pub fn any_put(request: &TxnRequest, condition: &impl Fn(&PutRequest) -> bool) -
 /// Returns the error for a nested transaction without a chosen branch, which would be a bug.
 #[cold]
 pub(crate) fn no_branch() -> Error {
-    Error::bug("a nested transaction has no chosen branch")
+    Error::bug_in_request(bug!("a nested transaction has no chosen branch"))
 }
 
 pub(crate) fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {

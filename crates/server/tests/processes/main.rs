@@ -14,6 +14,8 @@ mod demo;
 mod formats;
 mod generations;
 mod http_guide;
+#[cfg(debug_assertions)]
+mod invariants;
 #[cfg(feature = "postgres")]
 mod journal;
 mod logs;

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use stentor_conventions::invariant;
+use stentor_conventions::audit;
 use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
@@ -182,7 +182,7 @@ impl HistoryChunk {
     pub(crate) fn new(from: Revision, to: Revision, records: Arc<[Record]>) -> HistoryChunk {
         if should_audit(records.len()) {
             let is_covered = |record: &Record| (from..=to).contains(&record.id.revision);
-            invariant!(
+            audit!(
                 records.is_sorted_by(|a, b| a.id < b.id) && records.iter().all(is_covered),
                 "the changes of revisions {from} to {to} are out of order or out of place"
             );

@@ -13,6 +13,8 @@ pub(crate) enum ReadFailure {
     Compacted,
     /// The disk or the system has failed, but the data may be intact.
     Unavailable,
+    /// An invariant is violated. The stream ends, so that its client resumes.
+    Internal,
     /// Reading failed permanently, with this message.
     Failed(String),
 }
@@ -21,6 +23,9 @@ impl From<Error> for ReadFailure {
     fn from(error: Error) -> ReadFailure {
         if matches!(error, Error::Refused(EtcdError::Compacted)) {
             return ReadFailure::Compacted;
+        }
+        if matches!(error, Error::Bug { .. }) {
+            return ReadFailure::Internal;
         }
         if matches!(error, Error::Engine(_)) && !error.is_damage() {
             tracing::warn!(%error, "can't read history for a watcher: ending its stream, so that it resumes");
@@ -32,7 +37,7 @@ impl From<Error> for ReadFailure {
 
 impl From<InternalError> for ReadFailure {
     fn from(_: InternalError) -> ReadFailure {
-        ReadFailure::Failed("stentor: internal error".to_owned())
+        ReadFailure::Internal
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_mvcc::{ChangeId, Commit, Record};
 use stentor_proto::Revision;
 
@@ -53,18 +54,22 @@ impl RecentCommits {
         }
     }
 
+    /// Checks that a commit doesn't go back in time. Streams would skip the revisions that they have seen before.
+    pub(crate) fn check_order(&self, commit: &Commit) -> Result<(), Violation> {
+        invariant!(
+            commit.revision >= self.newest || commit.is_replacement,
+            "revision {} was committed after revision {}",
+            commit.revision,
+            self.newest
+        )
+    }
+
     /// Adds a commit.
     ///
     /// Memory must hold an unbroken sequence of changes. So all earlier commits are dropped if this commit doesn't
     /// follow them, as after a snapshot. A commit that is partial or breaks history is itself dropped too.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let newest = self.newest;
-        invariant!(
-            commit.revision >= newest || commit.is_replacement,
-            "revision {} was committed after revision {newest}",
-            commit.revision
-        );
-
         let first = self.first_complete_revision(commit);
         let continuity = if first == newest.next() {
             Continuity::Directly

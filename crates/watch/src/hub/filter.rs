@@ -366,7 +366,7 @@ impl Shard {
 
 #[cold]
 fn report_missing_audience(integrity: &Integrity) {
-    integrity.violated(format_args!(
+    integrity.report(format_args!(
         "the streams of a hash are missing from the filter"
     ));
 }
@@ -558,7 +558,7 @@ impl Intervals {
                 self.all.intervals.remove(item as usize);
             }
         } else {
-            self.all.integrity.violated(format_args!(
+            self.all.integrity.report(format_args!(
                 "an interval of {stream:?} is missing from the filter"
             ));
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
-use stentor_conventions::invariant;
+use stentor_conventions::harmless_bug;
 use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::history::{Archive, Archived};
 use stentor_mvcc::internal::LargeDeleteKeys;
@@ -33,7 +33,6 @@ use crate::hub::inbox::{Notice, NotifiedRevisions};
 use crate::hub::recipients::Recipients;
 use crate::hub::remote_events::RemoteEventPool;
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
-use crate::integrity::InternalError;
 use crate::stream::{DEFAULT_RESPONSE_BYTES, SharedStream};
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
 
@@ -328,16 +327,19 @@ impl Hub {
         self.scheduled_wakes.cancel(id);
         let mut streams = self.streams.write();
         if streams.try_remove(id.0 as usize).is_none() {
-            InternalError::report(format_args!("{id:?} was closed twice"));
+            // No other stream has this id, so none is affected.
+            harmless_bug!("{id:?} was closed twice");
         }
 
         if streams.is_empty() {
             let readers = self.readers.load(Ordering::Relaxed);
             let range_bytes = self.range_bytes.load(Ordering::Relaxed);
-            invariant!(
-                readers == 0 && range_bytes == 0,
-                "the last stream has left {readers} readers and {range_bytes} bytes of ranges behind"
-            );
+            if readers != 0 || range_bytes != 0 {
+                // These counts only divide memory among streams.
+                harmless_bug!(
+                    "the last stream has left {readers} readers and {range_bytes} bytes of ranges behind"
+                );
+            }
         }
     }
 
@@ -640,6 +642,15 @@ impl Hub {
         }
     }
 
+    /// Ends all streams, since each of them may miss events.
+    #[cold]
+    fn end_streams(&self) {
+        for (_, stream) in self.streams.read().iter() {
+            stream.integrity.mark_violated();
+            stream.inbox.alert();
+        }
+    }
+
     /// Returns the streams that any of the keys may match, in order and each once.
     fn matching_streams<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<StreamId> {
         let mut recipients = Recipients::default();
@@ -661,7 +672,13 @@ impl Drop for WakeTask {
 impl Observer for Hub {
     fn committed(&self, commit: &Commit) {
         // 1. Keep the commit. If the tip advanced first, a stream could miss it in memory and read it from history.
-        let continuity = self.recent.write().push(commit);
+        let mut recent = self.recent.write();
+        let order = recent.check_order(commit);
+        let continuity = recent.push(commit);
+        drop(recent);
+        if order.is_err() {
+            self.end_streams();
+        }
 
         // 2. Announce the revision before looking at the filter. A new watcher enters the filter, and then reads the
         // announcement. So either we see the watcher, or it sees this revision and reads it itself. With either pair
@@ -706,16 +723,16 @@ impl Observer for Hub {
 
 #[cfg(test)]
 mod tests {
-    use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::task::{Context, Waker};
 
+    use stentor_conventions::invariants::planned;
     use stentor_mvcc::Options;
     use stentor_mvcc::engine::memory::MemoryEngine;
     use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 
     use super::*;
-    use crate::engine::{StreamOptions, WatchStream};
+    use crate::engine::{StreamError, StreamOptions, WatchStream};
     use crate::tests::{create_confirmed, delete_key, empty_store, put_key};
 
     /// Creates a watcher at a future revision, and requests progress, which has to wait. Returns the watcher's id.
@@ -879,7 +896,7 @@ mod tests {
             if is_filter_damaged {
                 let unknown = Span::of(&KeyInterval::key("unknown"));
                 let remove = || hub.filter.remove(StreamId(0), &unknown);
-                let _ = catch_unwind(AssertUnwindSafe(remove));
+                assert!(planned::expect("filter", remove).is_err());
             }
 
             let delete = DeleteRangeRequest {
@@ -906,17 +923,41 @@ mod tests {
     }
 
     #[test]
+    fn streams_end_if_a_commit_goes_back_in_time() {
+        let store = empty_store();
+        let hub = Hub::new(&store, HubOptions::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        create_confirmed(&mut stream, watch_of("k", ""));
+        put_key(&store, "k", 0);
+        assert!(stream.next_response().is_some());
+
+        // The stream has passed the next revision, and would skip its events.
+        let commit = Commit {
+            records: Arc::new([]),
+            revision: hub.revision().previous(),
+            compacted: None,
+            oldest_known_revision: Revision::ZERO,
+            is_replacement: false,
+            large_deletes: Vec::new(),
+        };
+        planned::expect("was committed after", || hub.committed(&commit));
+
+        assert!(stream.next_response().is_none());
+        assert_eq!(stream.error(), Some(StreamError::Internal));
+    }
+
+    #[test]
     fn every_stream_is_notified_if_the_filter_is_damaged() {
         let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         create_confirmed(&mut stream, watch_of("k", ""));
 
-        // Lose the stream's range, and notice it when it is removed again. The report panics in debug builds.
+        // Lose the stream's range, and notice it when it is removed again.
         let id = StreamId(0);
         let span = Span::of(&KeyInterval::key("k"));
         hub.filter.remove(id, &span).unwrap();
-        let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
+        assert!(planned::expect("filter", || hub.filter.remove(id, &span)).is_err());
 
         put_key(&store, "k", 0);
         assert_eq!(

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use stentor_conventions::bug;
+use stentor_conventions::harmless_bug;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::mvccpb::Event;
 
@@ -113,7 +113,8 @@ impl RemoteEventPool {
     fn release(&self, encoded: &Bytes) {
         let mut contents = self.contents.lock();
         let Some(holders) = contents.holders.get_mut(encoded) else {
-            bug!("the pool has lost events that still have a holder");
+            // Each holder has its own reference to the bytes.
+            harmless_bug!("the pool has lost events that still have a holder");
             return;
         };
 

@@ -221,7 +221,9 @@ impl Core {
         announced: Revision,
     ) {
         // A stream sleeps while no change concerns it, so bring its matched revision up to date first.
-        self.advance_matched(shared, self.hub.revisions());
+        if let Err(violation) = self.advance_matched(shared, self.hub.revisions()) {
+            self.output.fail_for(violation);
+        }
         let matched = self.synced.matched();
         self.progress.set_min_revision(key, start, matched);
 
@@ -456,7 +458,7 @@ impl Core {
 
     /// Sends responses until the outbox is full, there is nothing to do, or other tasks should get a turn.
     fn run(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Result<FillOutcome, Stop> {
-        self.ensure_intact()?;
+        self.ensure_intact(shared)?;
 
         let mut permitted_up_to = None;
         for _ in 0..MAX_STEPS {
@@ -468,7 +470,7 @@ impl Core {
             }
 
             let outcome = self.step(shared, &mut permitted_up_to, out)?;
-            self.ensure_intact()?;
+            self.ensure_intact(shared)?;
             if outcome == StepOutcome::Idle {
                 return Ok(FillOutcome::Idle);
             }
@@ -492,7 +494,7 @@ impl Core {
         }
 
         // 2. Replies, since a client must learn a watcher's id before its first event.
-        if self.output.send_next_reply(&self.options.header, out) {
+        if self.output.send_next_reply(&self.options.header, out)? {
             return Ok(StepOutcome::Worked);
         }
         if let Some(error) = self.output.closing {
@@ -547,11 +549,12 @@ impl Core {
     ) -> Result<StepOutcome, Stop> {
         self.observe_tip(tip);
         let unmatched = self.synced.matched().next();
-        self.advance_matched(shared, tip);
+        self.advance_matched(shared, tip)?;
         self.audit_matching(unmatched);
 
         if let Some(notification) = self.next_notification(shared) {
-            self.send_reply(notification, out);
+            let response = notification.encode(&self.options.header);
+            self.output.send_message(&response, out)?;
             return Ok(StepOutcome::Worked);
         }
 
@@ -564,17 +567,12 @@ impl Core {
         }
     }
 
-    fn send_reply(&mut self, reply: Reply, out: &mut dyn Outbox) {
-        let response = reply.encode(&self.options.header);
-        self.output.send_message(&response, out);
-    }
-
     /// Returns an error if the stream can't continue.
-    fn ensure_intact(&self) -> Result<(), Stop> {
+    fn ensure_intact(&self, shared: &SharedStream) -> Result<(), Stop> {
         if let Some(error) = self.output.error() {
             return Err(Stop::Failed(error));
         }
-        if self.watchers.is_damaged() {
+        if self.watchers.is_damaged() || shared.integrity.is_violated() {
             return Err(Stop::Failed(StreamError::Internal));
         }
         Ok(())
@@ -651,6 +649,7 @@ impl Core {
                 }
             }
             ReadFailure::Failed(reason) => self.cancel_failed(shared, watcher.id, reason),
+            ReadFailure::Internal => self.output.fail(StreamError::Internal),
             ReadFailure::Unavailable => self.output.closing = Some(StreamError::Storage),
         }
     }
@@ -660,6 +659,7 @@ impl Core {
         let error = match failure {
             ReadFailure::Compacted => StreamError::IncompleteResponse,
             ReadFailure::Unavailable => StreamError::Storage,
+            ReadFailure::Internal => StreamError::Internal,
             ReadFailure::Failed(reason) => {
                 tracing::warn!(%reason, "can't read the rest of a response: ending its stream");
                 StreamError::Storage

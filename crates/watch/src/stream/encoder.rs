@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use prost::Message;
-use stentor_conventions::invariant;
-use stentor_conventions::invariants::should_audit;
+use stentor_conventions::invariants::{Violation, should_audit};
+use stentor_conventions::{audit, invariant};
 use stentor_proto::Revision;
 
 use super::Stop;
@@ -46,7 +46,12 @@ impl SelectedEvents {
 
     /// Checks that the cursor advances, and passes no event that isn't sent. The events were selected among the
     /// revisions `from` to `to` of `chunk`.
-    fn check(&self, watcher: &Watcher, chunk: &HistoryChunk, (from, to): (Revision, Revision)) {
+    fn check(
+        &self,
+        watcher: &Watcher,
+        chunk: &HistoryChunk,
+        (from, to): (Revision, Revision),
+    ) -> Result<(), Violation> {
         let last = self.next.previous();
         invariant!(
             chunk.from <= from && from <= last && last <= to.min(chunk.to),
@@ -54,18 +59,19 @@ impl SelectedEvents {
             watcher.id,
             chunk.from,
             chunk.to
-        );
+        )?;
 
         if should_audit(chunk.len()) && !chunk.is_outlined() {
             let passed = chunk.between(from, last);
             let wanted = passed.iter().filter(|record| watcher.wants(record)).count();
-            invariant!(
+            audit!(
                 chunk.covers(from, Some(&watcher.span))
                     && wanted == self.events.map_or(0, |events| events.count),
                 "watcher {} has {wanted} events from revision {from} on, but gets {self:?}",
                 watcher.id
             );
         }
+        Ok(())
     }
 }
 
@@ -176,7 +182,7 @@ impl EventEncoder {
             )?,
         };
 
-        selected.check(watcher, chunk, (from, to));
+        selected.check(watcher, chunk, (from, to))?;
 
         if !selected.can_be_sent_to(watcher) {
             return Err(Stop::TooLarge(key));
@@ -235,7 +241,7 @@ impl EventEncoder {
         options: &StreamOptions,
         output: &mut ResponseOutput,
         out: &mut dyn Outbox,
-    ) {
+    ) -> Result<(), Violation> {
         self.encode_head(watcher.id, revision, &options.header);
         watcher.count(events.count as u64, events.bytes as u64);
 
@@ -245,11 +251,11 @@ impl EventEncoder {
         let is_fully_encoded = events.bytes == self.events.len();
 
         if is_fully_encoded && !is_fragmented {
-            output.send(&self.head, &self.events, out);
+            output.send(&self.head, &self.events, out)
         } else {
             let fragment_bytes = is_fragmented.then_some(options.fragment_bytes);
             let response = LargeResponse::new(watcher, self.head.clone(), events, fragment_bytes);
-            output.begin_large(response, out);
+            output.begin_large(response, out)
         }
     }
 

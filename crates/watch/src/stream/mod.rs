@@ -34,6 +34,8 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use prost::Message;
+use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -46,7 +48,7 @@ pub use self::report::{StreamReport, WatchStreamHandle, WatcherReport, WatcherSt
 use crate::engine::{HistoryRead, Hub, Outbox, ReadDone, RelaySource, SentEvents};
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
-use crate::integrity::InternalError;
+use crate::integrity::{Integrity, InternalError};
 use crate::outbox::PIECE_BYTES;
 use crate::sync::Mutex;
 use crate::watcher::WatcherKey;
@@ -194,6 +196,12 @@ impl From<InternalError> for Stop {
     }
 }
 
+impl From<Violation> for Stop {
+    fn from(violation: Violation) -> Stop {
+        InternalError::from(violation).into()
+    }
+}
+
 /// The watchers of one client: a state machine without I/O.
 ///
 /// The caller passes requests in, and **whenever the client can take more data**, an [`Outbox`] to fill. A slow client
@@ -212,6 +220,8 @@ pub(crate) struct SharedStream {
     pub(crate) id: StreamId,
     serial: u64,
     pub(crate) inbox: Inbox,
+    /// Lets the hub end the stream without taking its lock.
+    pub(crate) integrity: Integrity,
     core: Mutex<Core>,
 }
 
@@ -226,6 +236,7 @@ impl WatchStream {
                     id,
                     serial,
                     inbox: Inbox::default(),
+                    integrity: Integrity::default(),
                     core,
                 }
             })
@@ -408,8 +419,8 @@ impl WatchStream {
         match WatchResponse::decode(&response.bytes[..]) {
             Ok(response) => Some(response),
             Err(error) => {
-                self.shared.core.lock().output.fail(StreamError::Internal);
-                InternalError::report(format_args!("a response is not encoded correctly: {error}"));
+                let violation = bug!("a response is not encoded correctly: {error}");
+                self.shared.core.lock().output.fail_for(violation);
                 None
             }
         }
@@ -485,7 +496,7 @@ impl Outbox for OneResponse {
 
 #[cfg(test)]
 mod tests {
-    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use stentor_conventions::invariants::planned;
 
     use super::*;
     use crate::tests::{create_confirmed, empty_store, put_key};
@@ -509,15 +520,16 @@ mod tests {
         let mut stream = watch_from(&hub, 0);
         put_key(&store, "k", 0);
 
-        // Looks up a watcher that must exist and doesn't. The report panics in debug builds.
+        // Looks up a watcher that must exist and doesn't.
         let unknown = WatcherKey {
             slot: 7,
             generation: 0,
         };
         let core = &stream.shared.core;
-        let _ = catch_unwind(AssertUnwindSafe(|| {
+        let is_found = planned::expect("its watcher is gone", || {
             core.lock().watchers.existing_mut(unknown).is_ok()
-        }));
+        });
+        assert!(!is_found);
 
         assert_eq!(stream.error(), None);
         assert!(stream.next_response().is_none());

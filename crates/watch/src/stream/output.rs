@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use prost::Message;
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::etcdserverpb::WatchResponse;
 
 use super::Stop;
@@ -60,6 +61,11 @@ impl ResponseOutput {
         self.error.get_or_insert(error);
     }
 
+    /// Ends the stream because of a violated invariant, where no error can be returned.
+    pub(super) fn fail_for(&mut self, _: Violation) {
+        self.fail(StreamError::Internal);
+    }
+
     pub(super) fn error(&self) -> Option<StreamError> {
         self.error
     }
@@ -80,17 +86,21 @@ impl ResponseOutput {
     }
 
     /// Begins to send the oldest queued response. Returns false if there is none.
-    pub(super) fn send_next_reply(&mut self, header: &HeaderFn, out: &mut dyn Outbox) -> bool {
+    pub(super) fn send_next_reply(
+        &mut self,
+        header: &HeaderFn,
+        out: &mut dyn Outbox,
+    ) -> Result<bool, Violation> {
         match self.replies.pop_front() {
-            Some(QueuedResponse::Reply(reply)) => self.send_message(&reply.encode(header), out),
+            Some(QueuedResponse::Reply(reply)) => self.send_message(&reply.encode(header), out)?,
             Some(QueuedResponse::Remote(head, events)) => {
                 self.reply_event_bytes -= events.own_bytes();
-                self.send(&head, events.encoded(), out);
+                self.send(&head, events.encoded(), out)?;
                 self.remote_events = (self.unsent_bytes() > 0).then_some(events);
             }
-            None => return false,
+            None => return Ok(false),
         }
-        true
+        Ok(true)
     }
 
     /// Returns the memory that only this stream needs for unsent responses, in bytes, beyond the one piece that any
@@ -143,40 +153,55 @@ impl ResponseOutput {
     }
 
     /// Sends an encoded response, as far as it fits into the outbox.
-    pub(super) fn send(&mut self, head: &[u8], events: &[u8], out: &mut dyn Outbox) {
+    pub(super) fn send(
+        &mut self,
+        head: &[u8],
+        events: &[u8],
+        out: &mut dyn Outbox,
+    ) -> Result<(), Violation> {
         invariant!(
             self.is_between_responses(),
             "a response begins within another one"
-        );
+        )?;
 
         out.begin(head.len() + events.len());
         if out.room() >= head.len() + events.len() {
             out.put(head);
             out.put(events);
-            return;
+            return Ok(());
         }
 
         self.unsent = head.to_vec();
         self.flushed_len = 0;
         self.unsent_event_bytes = events.len();
         self.flush(events, out);
+        Ok(())
     }
 
-    pub(super) fn send_message(&mut self, response: &WatchResponse, out: &mut dyn Outbox) {
-        self.send(&response.encode_to_vec(), &[], out);
+    pub(super) fn send_message(
+        &mut self,
+        response: &WatchResponse,
+        out: &mut dyn Outbox,
+    ) -> Result<(), Violation> {
+        self.send(&response.encode_to_vec(), &[], out)
     }
 
     /// Begins a response that is encoded piece by piece.
-    pub(super) fn begin_large(&mut self, response: LargeResponse, out: &mut dyn Outbox) {
+    pub(super) fn begin_large(
+        &mut self,
+        response: LargeResponse,
+        out: &mut dyn Outbox,
+    ) -> Result<(), Violation> {
         invariant!(
             self.is_between_responses(),
             "a large response begins within another one"
-        );
+        )?;
 
         if let Some(len) = response.len_if_whole() {
             out.begin(len);
         }
         self.large = Some(Box::new(response));
+        Ok(())
     }
 
     /// Sends the next piece of a large response. Returns false if there is none.

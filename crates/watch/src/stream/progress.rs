@@ -249,7 +249,7 @@ mod tests {
     fn note_at(stream: &WatchStream, tip: StoreRevisions) -> Option<i64> {
         let mut core = stream.shared.core.lock();
         core.observe_tip(tip);
-        core.advance_matched(&stream.shared, tip);
+        core.advance_matched(&stream.shared, tip).unwrap();
 
         let notification = core.next_notification(&stream.shared)?;
         let response = notification.encode(&core.options.header);

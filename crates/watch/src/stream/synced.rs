@@ -11,6 +11,7 @@
 use std::collections::VecDeque;
 
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::Revision;
 
 use crate::integrity::InternalError;
@@ -54,12 +55,13 @@ impl Synced {
     }
 
     /// Marks everything below `revision` as matched. The caller ensures that no synced watcher loses events by that.
-    pub(super) fn skip_to(&mut self, revision: Revision) {
+    pub(super) fn skip_to(&mut self, revision: Revision) -> Result<(), Violation> {
         invariant!(
             self.is_delivered(),
             "revision {revision} is matched before the last batch was delivered"
-        );
+        )?;
         self.matched = self.matched.max(revision.previous());
+        Ok(())
     }
 
     /// Begins the delivery of matched revisions.

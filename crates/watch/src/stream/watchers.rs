@@ -142,7 +142,7 @@ impl Watchers {
         } else {
             self.slots
                 .integrity()
-                .violated(format_args!("watch id {id} is missing from its index"));
+                .report(format_args!("watch id {id} is missing from its index"));
         }
 
         let was_last = receives_events && !self.shares_range(key.slot);
@@ -201,7 +201,9 @@ impl Watchers {
         }
         if let Ok(LinkedSlot { watcher, .. }) = self.slots.linked_mut(slot) {
             watcher.state = state;
-            watcher.advance_to(from);
+            if watcher.advance_to(from).is_err() {
+                self.slots.integrity().mark_violated();
+            }
         }
         if is_linked {
             self.link(slot).ok();

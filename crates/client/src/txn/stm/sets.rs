@@ -25,8 +25,9 @@ pub(super) fn pairs_by_key(
     let mut results = results.into_iter();
     for key in keys {
         let Some(OpResult::Get(pair)) = results.next() else {
-            bug!("a transaction has no result for the read of {key:?}");
-            return Err(Error::internal());
+            return Err(Error::internal(bug!(
+                "a transaction has no result for the read of {key:?}"
+            )));
         };
         pairs.insert(key, pair);
     }

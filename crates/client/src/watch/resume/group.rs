@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_conventions::bug;
+use stentor_conventions::{bug, harmless_bug};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{
@@ -681,7 +681,8 @@ impl WatcherGroup {
     /// Handles a response.
     pub(crate) fn received(&mut self, response: WatchResponse, now: Instant) {
         let StreamState::Open(stream) = &mut self.stream else {
-            bug!("a response on a stream that is not open");
+            // No cursor moves, so the next stream delivers these events again.
+            harmless_bug!("a response on a stream that is not open");
             return;
         };
 
@@ -713,7 +714,10 @@ impl WatcherGroup {
     /// Handles a response for a single watcher.
     fn handle_watcher_response(&mut self, id: WatcherId, response: WatchResponse, now: Instant) {
         let Some(watcher) = self.watchers.get_mut(&id) else {
-            bug!("the server delivers events to watcher {id}, which is not part of the group");
+            // If the watcher still exists, it gets these events from its own group.
+            harmless_bug!(
+                "the server delivers events to watcher {id}, which is not part of the group"
+            );
             return;
         };
 
@@ -747,7 +751,7 @@ impl WatcherGroup {
                 self.advance_watchers(now);
             }
             Delivery::Invalid(reason) => self.replace_stream(ErrorKind::Protocol, reason, now),
-            Delivery::Failed => self.end_watcher(id, Error::internal()),
+            Delivery::Failed(violation) => self.end_watcher(id, Error::internal(violation)),
         }
     }
 
@@ -988,8 +992,8 @@ impl WatcherGroup {
 
         if let Some(id) = without_cursor {
             // The server would choose the start, and events before that would be lost.
-            bug!("watcher {id} is to be created without a cursor");
-            self.end_watcher(id, Error::internal());
+            let violation = bug!("watcher {id} is to be created without a cursor");
+            self.end_watcher(id, Error::internal(violation));
         }
     }
 
@@ -1042,7 +1046,8 @@ impl WatcherGroup {
             return;
         };
         let Some(watcher) = self.watchers.get_mut(&id) else {
-            bug!("the server has created watcher {id}, which is not part of the group");
+            // If the watcher still exists, its own group creates it.
+            harmless_bug!("the server has created watcher {id}, which is not part of the group");
             self.actions.push_back(cancel(response.watch_id));
             return;
         };

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -181,7 +182,7 @@ pub(crate) enum Delivery {
     /// The response violates the protocol. The events must be requested again.
     Invalid(&'static str),
     /// The events can't be delivered, and neither can later ones.
-    Failed,
+    Failed(Violation),
 }
 
 /// Complete revisions for the buffer.
@@ -426,8 +427,10 @@ impl Watcher {
     /// Groups events by their revision. Only complete revisions go into the buffer.
     fn assemble_revisions(&mut self, response: WatchResponse, stale_events: &mut u64) -> Delivery {
         let Some(cursor) = self.cursor else {
-            bug!("received events of {:?} without a cursor", self.spec.range);
-            return Delivery::Failed;
+            return Delivery::Failed(bug!(
+                "received events of {:?} without a cursor",
+                self.spec.range
+            ));
         };
 
         let mut complete = CompleteRevisions::default();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 
 use self::outbox::Outbox;
 pub use self::peers::Peer;
@@ -359,13 +360,16 @@ impl Protocol {
     }
 
     /// Continues after a snapshot that the caller has loaded. No exchange may be in flight.
-    pub fn skip_to(&mut self, cursor: RowCursor) {
+    ///
+    /// # Errors
+    /// Returns a [`Violation`] if one is. The member must stop then.
+    pub fn skip_to(&mut self, cursor: RowCursor) -> Result<(), Violation> {
         // The response would be compared with the wrong place.
         invariant!(
             self.in_flight.is_none(),
             "rows are skipped while exchange {} is in flight",
             self.sequence
-        );
+        )?;
 
         // A batch in doubt may be among the skipped rows, so it must not be sent again.
         self.in_doubt = None;
@@ -377,6 +381,7 @@ impl Protocol {
         self.needs_snapshot = false;
         self.has_caught_up = false;
         self.is_verified = false;
+        Ok(())
     }
 
     /// Returns when [`Protocol::tick`] must be called, even if an exchange is in flight. Returns `None` while this
@@ -497,13 +502,16 @@ impl Protocol {
     }
 
     /// Begins an exchange. The other members receive `payload` as [`Peer::payload`].
-    pub fn begin(&mut self, now: Duration, payload: Bytes) -> Exchange {
+    ///
+    /// # Errors
+    /// Returns a [`Violation`] if another exchange is in flight. The member must stop then.
+    pub fn begin(&mut self, now: Duration, payload: Bytes) -> Result<Exchange, Violation> {
         // The batch of that exchange would be forgotten.
         invariant!(
             self.in_flight.is_none(),
             "an exchange begins while exchange {} is in flight",
             self.sequence
-        );
+        )?;
         self.tick(now);
 
         // This exchange must succeed within one election timeout, or contact counts as lost.
@@ -533,7 +541,7 @@ impl Protocol {
         } else {
             self.cursor.place
         };
-        Exchange {
+        Ok(Exchange {
             member: self.options.member,
             sequence: self.sequence,
             status: self.announce_status(payload),
@@ -542,7 +550,7 @@ impl Protocol {
             max_rows: if reads_rows { MAX_ROWS } else { 0 },
             max_bytes: self.max_read_bytes(),
             lists_members,
-        }
+        })
     }
 
     /// Returns whether the next exchange should read the heartbeats. While peers verify a new server, every exchange
@@ -618,7 +626,10 @@ impl Protocol {
     }
 
     /// Ends an exchange that failed or timed out.
-    pub fn fail(&mut self, now: Duration) {
+    ///
+    /// # Errors
+    /// Returns a [`Violation`] if the member must stop, since it would lose track of a batch.
+    pub fn fail(&mut self, now: Duration) -> Result<(), Violation> {
         self.tick(now);
 
         if let Some(in_flight) = self.in_flight.take()
@@ -628,7 +639,7 @@ impl Protocol {
                 self.in_doubt.is_none(),
                 "exchange {} has sent a batch while another one was in doubt",
                 self.sequence
-            );
+            )?;
             // The batch may have been appended, or still be on its way. Sending it again now could apply it twice.
             self.in_doubt = Some(InDoubt {
                 own_batch,
@@ -637,6 +648,12 @@ impl Protocol {
             self.append_retry = Some(self.back_off(self.append_retry, now));
         }
 
+        self.retry_later(now);
+        Ok(())
+    }
+
+    /// Schedules the exchange that follows a failed one.
+    fn retry_later(&mut self, now: Duration) {
         self.retry = Some(self.back_off(self.retry, now));
         self.is_verified = false;
     }
@@ -823,7 +840,7 @@ impl Protocol {
         self.has_diverged = true;
         self.needs_snapshot = false;
         // Treat the exchange as failed, so that the member neither appends nor reports the server as verified.
-        self.fail(now);
+        self.retry_later(now);
         Ok(Ready::default())
     }
 

@@ -92,6 +92,7 @@ impl World {
         self.members[member]
             .protocol
             .begin(self.now, payload.into())
+            .unwrap()
     }
 
     fn finish(&mut self, member: usize, response: Response) -> Ready {
@@ -128,7 +129,7 @@ impl World {
     fn fail_write(&mut self, member: usize, entry: &'static str) -> Exchange {
         self.protocol(member).propose(entry.into());
         let exchange = self.begin(member);
-        self.members[member].protocol.fail(self.now);
+        self.members[member].protocol.fail(self.now).unwrap();
         exchange
     }
 
@@ -302,7 +303,7 @@ fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
             if exchange.append.is_some() {
                 appends += 1;
                 assert!(appends < 50);
-                world.members[0].protocol.fail(world.now);
+                world.members[0].protocol.fail(world.now).unwrap();
             } else {
                 let response = world.tables.exchange(1, exchange).unwrap();
                 world.finish(0, response);
@@ -562,7 +563,7 @@ fn a_member_behind_the_trimmed_rows_continues_after_the_snapshot() {
     world.tables.trim(u64::MAX);
     world.run(&[1], TIMEOUT / 2);
     assert!(world.protocol(1).needs_snapshot() && !world.protocol(1).takes_entries());
-    world.protocol(1).skip_to(cursor);
+    world.protocol(1).skip_to(cursor).unwrap();
     world.run(&[1], STEP);
     assert_eq!(world.applied(1), ["c"]);
     assert_eq!(

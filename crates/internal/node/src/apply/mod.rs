@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_conventions::{bug, invariant};
+use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
 use stentor_proto::storagepb::LogEntry;
@@ -270,7 +271,7 @@ impl Applier {
 
     fn add_entry(&mut self, group: &mut EntryGroup, mut entry: CommittedEntry) -> Result<(), Halt> {
         self.expect_next(entry.position.index)?;
-        self.local.progress.remove_waiting(entry.payload.len());
+        self.local.progress.remove_waiting(entry.payload.len())?;
 
         let is_change = matches!(entry.payload, Payload::Change(..));
         if is_change && entry.position.index < self.members_from {
@@ -281,16 +282,12 @@ impl Applier {
     }
 
     /// Checks that the committed entries arrive without gaps and repetitions.
-    fn expect_next(&mut self, index: u64) -> Result<(), Halt> {
-        if index != self.next_index {
-            bug!(
-                "entry {index} was committed instead of entry {}",
-                self.next_index
-            );
-            return Err(Halt::Internal(
-                "committed entries are missing or out of order",
-            ));
-        }
+    fn expect_next(&mut self, index: u64) -> Result<(), Violation> {
+        invariant!(
+            index == self.next_index,
+            "entry {index} was committed instead of entry {}",
+            self.next_index
+        )?;
 
         self.next_index += 1;
         Ok(())
@@ -325,7 +322,7 @@ impl Applier {
             position.index >= applied,
             "a store at entry {} replaces one that has applied entry {applied}",
             position.index
-        );
+        )?;
 
         // Adopt the store before applying anything to it. A restart recognizes an unadopted store only while its
         // position equals the start of the log.
@@ -410,15 +407,14 @@ impl Applier {
             stored == group.after,
             "entries after {} are applied to a store that is at entry {stored}",
             group.after
-        );
+        )?;
 
         let start = Instant::now();
         let store = &self.local.store;
         let applied = store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
-            self.announce(start, group.last, group.change, outcomes?);
-            Ok(())
+            self.announce(start, group.last, group.change, outcomes?)
         });
-        let Err(halt) = applied.map_err(Halt::Store) else {
+        let Err(halt) = applied else {
             return Ok(());
         };
 
@@ -440,12 +436,12 @@ impl Applier {
         last: LogPosition,
         change: Option<MembershipChange>,
         outcomes: Vec<(&mut DecodedEntry, ApplyOutcome)>,
-    ) {
+    ) -> Result<(), Halt> {
         let stored = self.store_position();
         invariant!(
             stored == last,
             "the store is at {stored:?} after a group that ends at {last:?}"
-        );
+        )?;
 
         self.publish_effects(&outcomes, last);
         let took = start.elapsed();
@@ -472,6 +468,7 @@ impl Applier {
         // Publish the applied index last. It releases linearizable reads, and tells the driver that all
         // membership changes up to this index were sent to it.
         self.local.progress.set_applied(last.index);
+        Ok(())
     }
 
     /// Records the checksum after each entry of a group, counts its operations, and notifies the listeners.

@@ -9,6 +9,7 @@ mod start;
 use std::sync::Arc;
 
 use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::EngineError;
 use stentor_proto::EtcdError;
@@ -49,9 +50,9 @@ pub enum Halt {
     /// The data of the member is damaged.
     #[error(transparent)]
     Damaged(Damage),
-    /// An invariant of the member is violated. It stops applying entries, since continuing could lose writes.
-    #[error("internal error, please report it: {0}")]
-    Internal(&'static str),
+    /// An invariant of the member is violated. It stops, since going on could lose or reorder writes.
+    #[error(transparent)]
+    Internal(#[from] Violation),
 }
 
 impl Halt {
@@ -68,6 +69,15 @@ impl Halt {
     /// Returns true if stored data is damaged, so that a restart does not help either.
     pub fn is_damage(&self) -> bool {
         self.damage().is_some()
+    }
+
+    /// Returns true if the member has found a violated invariant, so that nothing in its memory can be trusted.
+    pub fn is_internal(&self) -> bool {
+        match self {
+            Halt::Internal(_) | Halt::Store(Error::Bug { .. }) => true,
+            Halt::Log(error) => matches!(**error, ReplicaError::Internal(_)),
+            _ => false,
+        }
     }
 
     /// Returns true if the data is intact, but needs a newer release.
@@ -122,15 +132,14 @@ pub enum ProposeError {
         "stentor: the members of a cluster on a journal are those that run: start or stop one instead"
     )]
     MembersComeAndGo,
-    /// The write was applied, but the response doesn't match the operation.
+    /// An invariant that concerns only this call is violated. A write may have been applied.
     #[error("internal error: see the log of this member, and report it")]
-    Internal,
+    Internal(#[from] Violation),
 }
 
 impl ProposeError {
     /// Reports a response that does not belong to its operation.
     pub fn unexpected(response: &ApplyResponse) -> ProposeError {
-        bug!("unexpected response to a proposal: {response:?}");
-        ProposeError::Internal
+        bug!("unexpected response to a proposal: {response:?}").into()
     }
 }

@@ -113,8 +113,7 @@ impl Compactor {
 
             if physical {
                 let Some(revision) = Revision::new(revision) else {
-                    bug!("history was compacted at revision {revision}");
-                    return Err(ProposeError::Internal);
+                    return Err(bug!("history was compacted at revision {revision}").into());
                 };
                 self.until_reclaimed(revision).await?;
             }

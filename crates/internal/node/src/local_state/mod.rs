@@ -8,7 +8,7 @@ mod progress;
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::BoxFuture;
-use stentor_conventions::bug;
+use stentor_conventions::harmless_bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
 use stentor_proto::{EtcdError, Revision};
@@ -204,7 +204,8 @@ impl LocalState {
     /// Makes this member report the status of a relay's source. Call it at most once.
     pub fn set_source(&self, source: Weak<dyn SourceStatus>) {
         if self.source.set(source).is_err() {
-            bug!("a member was given a second source");
+            // The source only serves reports of the status.
+            harmless_bug!("a member was given a second source");
         }
     }
 

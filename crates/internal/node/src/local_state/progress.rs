@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use tokio::sync::Notify;
 
 /// Wakes a task when a given entry is applied. Costs one comparison for each group of entries.
@@ -67,13 +68,14 @@ impl LogProgress {
         self.committed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_committed(&self, index: u64) {
+    pub(crate) fn set_committed(&self, index: u64) -> Result<(), Violation> {
         let previous = self.committed();
         invariant!(
             index >= previous,
             "the commit index has fallen from {previous} to {index}"
-        );
+        )?;
         self.committed.store(index, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the index of an entry that the store would still have after a crash. It may lag by
@@ -130,13 +132,13 @@ impl LogProgress {
         self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn remove_waiting(&self, bytes: usize) {
+    pub(crate) fn remove_waiting(&self, bytes: usize) -> Result<(), Violation> {
         // If the count wrapped around, the driver would never take entries again.
         let waiting = self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
         invariant!(
             bytes <= waiting,
             "the applier has taken {bytes} bytes of entries, but only {waiting} were waiting"
-        );
+        )
     }
 
     pub(crate) fn applied(&self) -> u64 {

@@ -232,8 +232,7 @@ impl Membership {
                 .change_voters(caller, &|members| self.plan_addition(members, &wanted))
                 .await?;
             let Some(Change::Add(member)) = change else {
-                bug!("a member was added by another change: {change:?}");
-                return Err(ProposeError::Internal);
+                return Err(bug!("a member was added by another change: {change:?}").into());
             };
 
             info!(

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_conventions::bug;
+use stentor_conventions::harmless_bug;
 use tonic::Status;
 
 use super::Membership;
@@ -32,7 +32,8 @@ impl Membership {
     /// Sets the handler for other members' queries. Call it at most once.
     pub fn set_query_handler(&self, handler: QueryHandler) {
         if self.query_handler.set(handler).is_err() {
-            bug!("a member was given a second query handler");
+            // The first handler goes on answering.
+            harmless_bug!("a member was given a second query handler");
         }
     }
 

@@ -216,7 +216,7 @@ impl Proposer {
             queued_call,
             stamps,
         };
-        let ticket = self.pending.wait(id, new_proposal);
+        let ticket = self.pending.wait(id, new_proposal)?;
         // Waiting proposals fail when the member halts, but this one may have arrived just afterwards.
         if let Some(halt) = self.local.health.blocker() {
             return Err(halt.into());

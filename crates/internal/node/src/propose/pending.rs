@@ -1,5 +1,6 @@
 //! Proposals that wait for their responses.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_conventions::bug;
+use stentor_conventions::invariants::Violation;
 use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::LogEntry;
@@ -200,7 +202,11 @@ impl Pending {
     }
 
     /// Registers a waiting proposal.
-    pub(super) fn wait(self: &Arc<Self>, id: ProposalId, proposal: NewProposal) -> Ticket {
+    pub(super) fn wait(
+        self: &Arc<Self>,
+        id: ProposalId,
+        proposal: NewProposal,
+    ) -> Result<Ticket, Violation> {
         let slot = ProposalState {
             waiting: Some(Waiting {
                 entry: Some(proposal.entry),
@@ -211,16 +217,17 @@ impl Pending {
             bytes: proposal.bytes,
             stamps: proposal.stamps,
         };
-        if self.waiting.lock().insert(id.number, slot).is_some() {
-            // The replaced sender is dropped, so the earlier caller gets `Stopped`.
-            bug!("two proposals have the number {}", id.number);
-        }
+        match self.waiting.lock().entry(id.number) {
+            Entry::Vacant(vacant) => vacant.insert(slot),
+            // The applier would take this proposal's entry for the earlier one's.
+            Entry::Occupied(_) => return Err(bug!("two proposals have the number {}", id.number)),
+        };
 
-        Ticket {
+        Ok(Ticket {
             pending: self.clone(),
             id,
             is_registered: true,
-        }
+        })
     }
 
     /// Records that the driver sends a proposal to the log, provided that a caller still waits for it. Otherwise returns
@@ -423,7 +430,7 @@ mod tests {
             queued_call: None,
             stamps: Stamps::default(),
         };
-        let ticket = pending.wait(pending.next_id(), proposal);
+        let ticket = pending.wait(pending.next_id(), proposal).unwrap();
         Caller { ticket, response }
     }
 

@@ -36,6 +36,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use stentor_conventions::invariants::Violation;
 use stentor_raft::{MembershipChange, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -165,13 +166,14 @@ impl Feed {
     }
 
     /// Publishes the index of the last entry that is known to be committed.
-    fn publish_committed(&self, index: u64) {
-        self.local.progress.set_committed(index);
+    fn publish_committed(&self, index: u64) -> Result<(), Violation> {
+        self.local.progress.set_committed(index)?;
         self.local
             .metrics
             .server
             .proposals_committed
             .set(index as i64);
+        Ok(())
     }
 
     /// Publishes that this member is not the leader and knows none.

@@ -5,6 +5,7 @@ use std::io;
 use rustix::io::Errno;
 #[cfg(unix)]
 use rustix::process::{Resource, getrlimit};
+use stentor_conventions::invariants::Violation;
 
 /// Errors of opening or changing the log.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +76,9 @@ pub enum LogError {
         /// Maximum size.
         most: u64,
     },
+    /// An invariant is violated. The member must not continue before it has reopened the log.
+    #[error(transparent)]
+    Internal(#[from] Violation),
 }
 
 /// Reason for a missing entry.

@@ -222,7 +222,7 @@ impl Log {
         log.open_end_marker()?;
 
         // Purged segments can be freed only now that the last purge is known to be durable.
-        log.free_purged_segments();
+        log.free_purged_segments()?;
         Ok(Some(log))
     }
 

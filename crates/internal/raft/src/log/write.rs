@@ -128,7 +128,7 @@ impl Log {
             // Sync the purge before freeing segments. If a crash lost it, recovery would report them as
             // missing.
             self.sync_if_needed()?;
-            self.free_purged_segments();
+            self.free_purged_segments()?;
         }
         Ok(())
     }
@@ -155,8 +155,7 @@ impl Log {
         contents.hard_state = hard_state;
         drop(contents);
 
-        self.free_purged_segments();
-        Ok(())
+        self.free_purged_segments()
     }
 
     /// Prepares files for later appends: preallocates space, or creates the next segment. Call this repeatedly while
@@ -392,8 +391,7 @@ impl Log {
         // Sync the header before the first frame, because recovery treats frames without a header as damage. Sync it
         // before retiring old segments too, because it replaces them as the record of the log's state.
         self.sync_file()?;
-        self.free_purged_segments();
-        Ok(())
+        self.free_purged_segments()
     }
 
     /// Syncs if there may be unsynced frames.
@@ -452,9 +450,9 @@ impl Log {
 
     /// Frees the segments that hold no entry of the log, unless [`LogOptions::keeps_purged`](super::LogOptions) is set.
     /// The purge or reset that made them superfluous must be synced.
-    pub(super) fn free_purged_segments(&mut self) {
+    pub(super) fn free_purged_segments(&mut self) -> Result<(), LogError> {
         if self.options.keeps_purged {
-            return;
+            return Ok(());
         }
 
         invariant!(
@@ -462,10 +460,11 @@ impl Log {
             "segments are freed, but the frames from {} until {} are not synced",
             self.synced_sequence + 1,
             self.next_sequence
-        );
+        )?;
         self.files
             .retire_before(self.first_segment(), self.options.segment_bytes);
         self.publish_segments();
+        Ok(())
     }
 
     fn check_usable(&self) -> Result<(), LogError> {

@@ -446,7 +446,7 @@ impl Replica {
     /// and [`Replica::next_read`].
     ///
     /// # Errors
-    /// The log can't be read. The member must stop then.
+    /// The log can't be read, or an invariant is violated. The member must stop then.
     pub fn advance(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         loop {
             self.propose_deferred();

@@ -9,6 +9,7 @@ use std::mem;
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 
 use super::write::{FinishedWrite, LogChanges, LogWrite};
 use super::{Outputs, Replica, ReplicaError, decode_committed, send};
@@ -112,7 +113,7 @@ impl Replica {
         self.check_log()?;
         self.update_status(outputs);
 
-        self.queue_changes(&ready);
+        self.queue_changes(&ready)?;
         for entry in ready.entries() {
             outputs.will_write(&entry.data);
         }
@@ -124,7 +125,7 @@ impl Replica {
         // decide for each message instead.
         let mut messages = ready.take_messages();
         messages.append(&mut ready.take_persisted_messages());
-        self.send_or_hold(messages, outputs);
+        self.send_or_hold(messages, outputs)?;
         for state in ready.take_read_states() {
             self.finish_read_round(&state, outputs);
         }
@@ -142,10 +143,10 @@ impl Replica {
     }
 
     /// Adds the changes of a `Ready` to the next write, and to the library's view of the log.
-    fn queue_changes(&mut self, ready: &Ready) {
+    fn queue_changes(&mut self, ready: &Ready) -> Result<(), Violation> {
         // A new commit index alone isn't written: Raft treats it as volatile (Raft paper, figure 2).
         if !ready.must_sync() {
-            return;
+            return Ok(());
         }
         self.writes.changes.hard_state = Some(self.hard_state());
         let storage = self.node.mut_store();
@@ -168,21 +169,28 @@ impl Replica {
 
         for entry in ready.entries().iter().map(storage::from_raft) {
             let index = entry.position.index;
-            if index <= storage.last().index {
-                let committed = self.writes.saved.commit.max(storage.applied.index);
-                invariant!(
-                    index > committed,
-                    "entry {index} is replaced, although entry {committed} is committed"
-                );
+            let is_replacement = index <= storage.last().index;
+            let committed = self.writes.saved.commit.max(storage.applied.index);
+            invariant!(
+                !is_replacement || index > committed,
+                "entry {index} is to be replaced, although entry {committed} is committed"
+            )?;
+
+            if is_replacement {
                 self.writes.supersede_current();
             }
             storage.append(entry.clone());
             self.writes.changes.append(entry);
         }
+        Ok(())
     }
 
     /// Sends messages, except those that must wait until the queued changes are on disk.
-    fn send_or_hold(&mut self, mut messages: Vec<Message>, outputs: &mut impl Outputs) {
+    fn send_or_hold(
+        &mut self,
+        mut messages: Vec<Message>,
+        outputs: &mut impl Outputs,
+    ) -> Result<(), Violation> {
         self.track_appends(&mut messages);
 
         // A leader sends entries while it writes them (Raft thesis, section 10.2.1), but no term
@@ -208,20 +216,25 @@ impl Replica {
                 message.index <= written,
                 "entry {} is acknowledged, but the log on disk ends at {written}",
                 message.index
-            );
+            )?;
         }
-        self.send_now(messages, outputs);
+        self.send_now(messages, outputs)
     }
 
-    fn send_now(&self, messages: Vec<Message>, outputs: &mut impl Outputs) {
+    fn send_now(
+        &self,
+        messages: Vec<Message>,
+        outputs: &mut impl Outputs,
+    ) -> Result<(), Violation> {
         let saved = self.writes.saved;
         for message in &messages {
             if let Some(candidate) = candidate_voted_for(message) {
                 invariant!(
-                    saved.term > message.term || saved.vote == candidate,
-                    "the vote for {candidate:x} in term {} is sent, but the disk has {saved:?}",
+                    saved.term > message.term
+                        || (saved.term, saved.vote) == (message.term, candidate),
+                    "the vote for {candidate:x} in term {} is to be sent, but the disk has {saved:?}",
                     message.term
-                );
+                )?;
             }
         }
 
@@ -231,6 +244,7 @@ impl Replica {
             failpoints::BEFORE_FOLLOWER_SEND.hit();
         }
         send(outputs, messages);
+        Ok(())
     }
 
     /// Emits committed entries, or holds them until a write finishes. The entries themselves are on disk
@@ -286,7 +300,7 @@ impl Replica {
                 "entry {} of term {} is to be applied, but its term on disk is {written:?}",
                 last.index,
                 last.term
-            );
+            )?;
 
             let entries = entries.into_iter().map(decode_committed);
             outputs.commit(entries.collect::<Result<_, _>>()?);
@@ -390,14 +404,14 @@ impl Replica {
         invariant!(
             may_follow(saved, previous),
             "the log has gone back from {previous:?} to {saved:?}"
-        );
+        )?;
         if !self.is_saving() {
             let written = self.log().last();
             invariant!(
                 written == self.last(),
                 "all writes are finished, but the log on disk ends at {written:?} instead of {:?}",
                 self.last()
-            );
+            )?;
         }
 
         if let Some(number) = held.ready {
@@ -409,7 +423,7 @@ impl Replica {
             outputs.install(position, &membership);
             self.finish_install(position, membership);
         }
-        self.send_now(held.messages, outputs);
+        self.send_now(held.messages, outputs)?;
         Ok(())
     }
 

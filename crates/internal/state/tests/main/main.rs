@@ -7,6 +7,8 @@ mod damage;
 mod relays;
 mod snapshots;
 mod tables;
+#[cfg(debug_assertions)]
+mod violations;
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::SnapshotReader;

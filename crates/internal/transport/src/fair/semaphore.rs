@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
-use stentor_conventions::{debug_fields, invariant};
+use stentor_conventions::{debug_fields, harmless_bug, invariant};
 
 use super::ledger::Ledger;
 use super::queue::{FairQueue, Ticket};
@@ -193,12 +193,19 @@ impl Allocation {
         }
 
         // A call that is missing from the queue would wait for ever, and one that is left in it would block the others.
-        invariant!(
+        let checked = invariant!(
             self.waiting.is_empty() == self.queue.is_empty(),
             "{} calls wait, but the queue has calls of {} addresses",
             self.waiting.len(),
             self.queue.by_address().count()
         );
+        if checked.is_err() {
+            // Exceed the permits once instead.
+            self.queue = FairQueue::default();
+            for waker in std::mem::take(&mut self.waiting).into_values() {
+                waker.wake();
+            }
+        }
 
         if self.held.total() == 0 && self.waiting.is_empty() {
             self.queue = FairQueue::default();
@@ -252,22 +259,28 @@ impl Drop for Permits {
         if !was_waiting {
             let permits = self.ticket.permits;
             state.held.update(self.ticket.client, |held, _| {
-                invariant!(
-                    permits <= held,
-                    "a call returns {permits} permits, but its connection holds {held}"
-                );
+                if permits > held {
+                    // The connection holds none afterwards, so no call waits because of this.
+                    harmless_bug!(
+                        "a call returns {permits} permits, but its connection holds {held}"
+                    );
+                }
                 held.saturating_sub(permits)
             });
         }
 
         state.calls -= 1;
-        state.admit();
-
-        invariant!(
+        let checked = invariant!(
             state.calls > state.waiting.len() || state.held.total() == 0,
             "{} permits are taken, but no call holds any",
             state.held.total()
         );
+        if checked.is_err() {
+            // Nobody would ever return them.
+            state.held = Ledger::default();
+        }
+
+        state.admit();
     }
 }
 

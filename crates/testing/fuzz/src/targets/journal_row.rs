@@ -62,7 +62,7 @@ fn decode(bytes: &[u8]) -> Outcome {
         is_bookkeeping: |_| false,
     };
     let mut protocol = Protocol::new(options, LABEL, RowCursor::default());
-    protocol.begin(time, Bytes::new());
+    assert!(protocol.begin(time, Bytes::new()).is_ok());
     let Ok(ready) = protocol.finish(time, response) else {
         return Outcome::Refused;
     };

@@ -1,7 +1,7 @@
 //! Checks that the parts of a stream agree with each other. These checks visit every watcher, so they are
 //! [audits](should_audit), which releases leave out.
 
-use stentor_conventions::invariant;
+use stentor_conventions::audit;
 use stentor_conventions::invariants::should_audit;
 use stentor_proto::Revision;
 
@@ -21,7 +21,7 @@ impl Core {
         for (key, watcher) in self.watchers.iter() {
             victims += usize::from(watcher.state == SyncState::Victim);
             unsynced += usize::from(watcher.state == SyncState::Unsynced);
-            invariant!(
+            audit!(
                 (watcher.state == SyncState::Unsynced) == self.unsynced.contains(key),
                 "watcher {} is {:?}, but the queue of unsynced watchers disagrees",
                 watcher.id,
@@ -29,7 +29,7 @@ impl Core {
             );
         }
 
-        invariant!(
+        audit!(
             victims == self.synced.victim_count() && unsynced == self.unsynced.len(),
             "there are {victims} victims and {unsynced} unsynced watchers, but {} and {} are counted",
             self.synced.victim_count(),
@@ -49,7 +49,7 @@ impl Core {
                 let revision = record.id.revision;
                 for (_, watcher) in self.watchers.iter() {
                     let is_needed = watcher.from() <= revision && watcher.wants(record);
-                    invariant!(
+                    audit!(
                         !is_needed || self.cursor(watcher) <= revision,
                         "watcher {} has passed its event of revision {revision}",
                         watcher.id
@@ -67,7 +67,7 @@ impl Core {
 
         for (_, watcher) in self.watchers.iter() {
             let is_addressed = id == NO_WATCHER || id == watcher.id;
-            invariant!(
+            audit!(
                 !is_addressed || self.cursor(watcher) == revision.next(),
                 "watcher {} needs revision {}, but is notified of progress to {revision}",
                 watcher.id,

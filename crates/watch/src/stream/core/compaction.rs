@@ -112,7 +112,7 @@ impl Core {
         let id = watcher.id;
         match decide(&facts) {
             GapDecision::Skip => {
-                watcher.advance_to(facts.end);
+                watcher.advance_to(facts.end)?;
                 self.unsynced.retry_turn(key);
                 self.count_survival(key, EventOrigin::History);
             }

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use stentor_conventions::invariants::Violation;
 use stentor_proto::Revision;
 
 use super::{Core, StepOutcome};
@@ -80,9 +81,9 @@ impl Core {
         &mut self,
         shared: &SharedStream,
         tip: StoreRevisions,
-    ) {
+    ) -> Result<(), Violation> {
         if !self.synced.is_delivered() {
-            return;
+            return Ok(());
         }
 
         if self.synced_len() == 0 {
@@ -96,8 +97,9 @@ impl Core {
             .inbox
             .first(tip.revision)
             .unwrap_or(tip.revision.next());
-        self.synced.skip_to(next);
+        self.synced.skip_to(next)?;
         self.watchers.start_up_to(self.synced.matched().next());
+        Ok(())
     }
 
     /// Sends events to the victims (synced watchers with unsent events) for one turn. If the last batch is finished,
@@ -157,7 +159,7 @@ impl Core {
         }
 
         if let Some(chunk) = self.held_history.for_synced(first) {
-            self.match_batch(shared, &chunk, (first, chunk.to.min(tip.revision)));
+            self.match_batch(shared, &chunk, (first, chunk.to.min(tip.revision)))?;
             return Ok(StepOutcome::Worked);
         }
 
@@ -165,7 +167,7 @@ impl Core {
         // watchers unsynced, so that they read from disk. The others can then skip these revisions.
         self.unsync_concerned((first, tip.revision), notice.known_unix_ms())?;
         self.hub.take_notified(shared, tip.revision);
-        self.synced.skip_to(tip.revision.next());
+        self.synced.skip_to(tip.revision.next())?;
         Ok(StepOutcome::Worked)
     }
 
@@ -175,14 +177,14 @@ impl Core {
         shared: &SharedStream,
         chunk: &HistoryChunk,
         (first, to): (Revision, Revision),
-    ) {
+    ) -> Result<(), Violation> {
         // Advance the matched revision before the events are sent. That is safe, since the batch remembers `first` for
         // its victims, and no progress is reported until it is finished.
         let notified = self.hub.take_notified(shared, to);
-        self.synced.skip_to(to.next());
+        self.synced.skip_to(to.next())?;
 
         let Some(since_unix_ms) = chunk.first_unix_ms(first, to) else {
-            return;
+            return Ok(());
         };
         let mut victims = VecDeque::new();
         self.watchers
@@ -194,6 +196,7 @@ impl Core {
         if !victims.is_empty() {
             self.synced.begin_batch(first, to, victims, since_unix_ms);
         }
+        Ok(())
     }
 
     /// Sends a victim its next response of the batch. Returns the size of the events in bytes.
@@ -269,7 +272,7 @@ impl Core {
         }
 
         let watcher = self.watchers.existing_mut(victim.key)?;
-        watcher.advance_to(sent.next);
+        watcher.advance_to(sent.next)?;
         if needs_more {
             self.synced.requeue_victim(victim.key)
         } else {
@@ -451,7 +454,7 @@ impl Core {
         key: WatcherKey,
         sent: SelectedEvents,
     ) -> Result<(), InternalError> {
-        self.watchers.existing_mut(key)?.advance_to(sent.next);
+        self.watchers.existing_mut(key)?.advance_to(sent.next)?;
 
         let matched = self.synced.matched();
         if !self.unsynced.remove_if_caught_up(key, sent.next, matched)? {
@@ -485,7 +488,7 @@ impl Core {
             &self.options,
             &mut self.output,
             out,
-        );
+        )?;
 
         self.usage.sent.events += events.count as u64;
         self.usage.sent.bytes += events.bytes as u64;

@@ -96,9 +96,9 @@ impl Core {
                 gap_reply(watcher, GapPart::Changes, Vec::new()).encode(&self.options.header);
             let response = LargeResponse::of_net_change(watcher, head.encode_to_vec(), put);
             self.held_history.origin = EventOrigin::Remains;
-            self.output.begin_large(response, out);
+            self.output.begin_large(response, out)?;
         } else if page.rest.is_done() {
-            watcher.advance_to(page.rest.end());
+            watcher.advance_to(page.rest.end())?;
             overtaken.page = None;
             self.output
                 .reply(gap_reply(watcher, GapPart::End, Vec::new()));

@@ -55,7 +55,9 @@ impl Core {
         if let Some(mut watcher) = self.detach(shared, key)
             && let Some(remote) = &mut self.remote
         {
-            watcher.advance_to(start.from);
+            if let Err(violation) = watcher.advance_to(start.from) {
+                return self.output.fail_for(violation);
+            }
             watcher.state = SyncState::Synced;
             let is_copied = remote.is_copied(&watcher.span.range());
             remote.add(watcher, start.min_progress_revision, query);
@@ -231,7 +233,11 @@ impl Core {
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
     /// and would receive an event of that revision twice.
     fn close_with_positions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> StepOutcome {
-        self.advance_matched(shared, tip);
+        if let Err(violation) = self.advance_matched(shared, tip) {
+            self.output.fail_for(violation);
+            return StepOutcome::Worked;
+        }
+
         self.progress
             .schedule_for(self.synced.matched(), &mut self.watchers, |watcher| {
                 Some(watcher.from()) <= tip.compacted

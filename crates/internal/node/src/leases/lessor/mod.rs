@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use stentor_conventions::invariants::should_audit;
-use stentor_conventions::{bug, invariant};
+use stentor_conventions::{audit, harmless_bug};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::log_entry::Op;
@@ -176,18 +176,18 @@ impl Deadlines {
             .iter()
             .map(|(id, lease)| (id.get(), lease.ttl_seconds))
             .collect();
-        invariant!(
+        audit!(
             timed == stored,
             "the lessor has the leases and TTLs {timed:?}, but the store has {stored:?}"
         );
-        invariant!(
+        audit!(
             self.is_frozen == view.is_frozen(),
             "the lessor and the store disagree on whether the cluster is frozen"
         );
 
         let queued: BTreeSet<_> = self.queue.iter().map(|Reverse(entry)| *entry).collect();
         for (id, timer) in &self.by_id {
-            invariant!(
+            audit!(
                 timer.expired || queued.contains(&(timer.deadline, *id)),
                 "lease {id:x} would never expire, since its deadline is not queued"
             );
@@ -404,7 +404,8 @@ impl Lessor {
 
         // If another member has just become the leader, there are no deadlines left.
         if term.is_none() && !expired.is_empty() {
-            bug!("{} leases have expired without a leader", expired.len());
+            // Nothing is revoked, and the next leader sets new deadlines.
+            harmless_bug!("{} leases have expired without a leader", expired.len());
         }
         Some((term?, expired))
     }

@@ -14,6 +14,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_journal::{
     DatabaseError, Disagreement, JournalFault, Label, Protocol, ProtocolOptions, Ready, Response,
 };
@@ -357,7 +358,7 @@ impl Driver {
                 self.publish_state();
             }
             self.publish_status();
-            self.follow_applier();
+            self.follow_applier()?;
             if self.gives_up_leaving(now) {
                 return Ok(());
             }
@@ -366,12 +367,12 @@ impl Driver {
             let mut due_at = None;
             if in_flight.is_none() {
                 self.gather_requests();
-                self.install_snapshot().map_err(JournalError::from)?;
+                self.install_snapshot()?;
                 if self.is_drained && self.protocol.is_idle() {
                     return Ok(());
                 }
                 match self.protocol.due_at(self.feed.reads.rounds.is_due()) {
-                    at if at <= now => in_flight = Some(self.begin_exchange()),
+                    at if at <= now => in_flight = Some(self.begin_exchange()?),
                     at => due_at = Some(at),
                 }
             }
@@ -408,10 +409,8 @@ impl Driver {
                 JournalInput::Responded(response) => {
                     in_flight = None;
                     match response {
-                        Ok(response) => {
-                            self.finish_exchange(response).map_err(JournalError::from)?
-                        }
-                        Err(error) => self.fail_exchange(error),
+                        Ok(response) => self.finish_exchange(response)?,
+                        Err(error) => self.fail_exchange(error)?,
                     }
                 }
                 JournalInput::Command(command) => self.execute(command),
@@ -487,7 +486,7 @@ impl Driver {
     }
 
     /// Begins an exchange with the database.
-    fn begin_exchange(&mut self) -> PendingExchange {
+    fn begin_exchange(&mut self) -> Result<PendingExchange, Violation> {
         // A round of reads begins only with a new exchange. An exchange that is already in flight may have read the
         // head before a write that was acknowledged before these reads arrived.
         if let Some(number) = self.feed.reads.rounds.next() {
@@ -495,7 +494,9 @@ impl Driver {
         }
 
         let vitals = self.vitals().encode_to_vec().into();
-        let exchange = self.protocol.begin(self.journal.started.elapsed(), vitals);
+        let exchange = self
+            .protocol
+            .begin(self.journal.started.elapsed(), vitals)?;
         self.appending = exchange.append.as_ref().map(|append| Appending {
             began: Instant::now(),
             bytes: append.batch.data.len(),
@@ -508,7 +509,9 @@ impl Driver {
             limit *= 2;
         }
         let database = self.journal.database.clone();
-        Box::pin(async move { with_timeout(limit, database.exchange(exchange)).await })
+        Ok(Box::pin(async move {
+            with_timeout(limit, database.exchange(exchange)).await
+        }))
     }
 
     /// Returns the progress and the clocks that this member reports in its heartbeat.
@@ -524,8 +527,8 @@ impl Driver {
     }
 
     /// Handles an exchange that has failed.
-    fn fail_exchange(&mut self, error: DatabaseError) {
-        self.protocol.fail(self.journal.started.elapsed());
+    fn fail_exchange(&mut self, error: DatabaseError) -> Result<(), Violation> {
+        self.protocol.fail(self.journal.started.elapsed())?;
         self.end_round(None);
 
         self.outage.failed(&error);
@@ -535,10 +538,11 @@ impl Driver {
             .state
             .send_modify(|state| state.error = Some(error));
         self.publish_state();
+        Ok(())
     }
 
     /// Handles the response to an exchange.
-    fn finish_exchange(&mut self, response: Response) -> Result<(), JournalFault> {
+    fn finish_exchange(&mut self, response: Response) -> Result<(), Halt> {
         let metrics = &self.local.metrics.journal;
         if let Some(Appending { began, bytes }) = self.appending
             && response.has_appended
@@ -554,7 +558,8 @@ impl Driver {
             has_listed,
         } = self
             .protocol
-            .finish(self.journal.started.elapsed(), response)?;
+            .finish(self.journal.started.elapsed(), response)
+            .map_err(JournalError::from)?;
         let has_recovered = !self.protocol.is_failing() && self.outage.end();
         metrics.failing.set(self.outage.is_ongoing().into());
 
@@ -582,7 +587,7 @@ impl Driver {
         for row in rows {
             self.commit_row(row);
         }
-        self.publish_progress();
+        self.publish_progress()?;
         Ok(())
     }
 
@@ -629,7 +634,7 @@ impl Driver {
 
     /// Switches to the loaded snapshot, if there is one and it is still needed. No exchange may be in flight,
     /// since its response would continue from the old cursor.
-    fn install_snapshot(&mut self) -> Result<(), JournalFault> {
+    fn install_snapshot(&mut self) -> Result<(), Halt> {
         let Some(loaded) = self.loaded.take() else {
             return Ok(());
         };
@@ -646,25 +651,22 @@ impl Driver {
         // entries, it can't include this member's rows: the journal has lost them.
         if content.contradicts || content.applied.index <= self.index {
             store.refuse();
-            return Err(JournalFault::Lost {
-                label: self.protocol.label(),
-                known,
-                end,
-            });
+            let label = self.protocol.label();
+            return Err(JournalError::from(JournalFault::Lost { label, known, end }).into());
         }
 
-        self.protocol.skip_to(content.cursor);
+        self.protocol.skip_to(content.cursor)?;
         self.index = content.applied.index;
         self.publish_state();
-        self.publish_progress();
+        self.publish_progress()?;
         self.feed
             .send(ApplierCommand::Install(store, content.applied));
         Ok(())
     }
 
     /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.
-    fn follow_applier(&mut self) {
-        self.check_applied();
+    fn follow_applier(&mut self) -> Result<(), Violation> {
+        self.check_applied()?;
         let progress = &self.local.progress;
         let reads = &mut self.feed.reads;
 
@@ -695,18 +697,19 @@ impl Driver {
             reads.rounds.awaited()
         };
         progress.set_awaited(awaited);
+        Ok(())
     }
 
     /// Checks that the store has only entries of rows that were read. Once it has all of them, a restart must continue
     /// at the protocol's cursor, or it would skip or repeat rows.
-    fn check_applied(&self) {
+    fn check_applied(&self) -> Result<(), Violation> {
         let view = self.local.view();
         let applied = view.applied().index;
         invariant!(
             applied <= self.index,
             "entry {applied} is applied, but the rows end at entry {}",
             self.index
-        );
+        )?;
 
         if applied == self.index {
             let stored = cursor_of(view.journal_cursor());
@@ -714,8 +717,9 @@ impl Driver {
             invariant!(
                 stored == cursor,
                 "the store has {stored:?}, but has applied the rows up to {cursor:?}"
-            );
+            )?;
         }
+        Ok(())
     }
 
     fn publish_status(&self) {
@@ -736,11 +740,12 @@ impl Driver {
             .send_if_modified(|status| std::mem::replace(status, new_status) != new_status);
     }
 
-    fn publish_progress(&self) {
-        self.feed.publish_committed(self.index);
+    fn publish_progress(&self) -> Result<(), Violation> {
+        self.feed.publish_committed(self.index)?;
 
         let position = self.protocol.cursor().place.position;
         self.local.metrics.journal.position.set(position as i64);
+        Ok(())
     }
 
     /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.

@@ -5,6 +5,7 @@ mod forwarded;
 mod internals;
 mod reads;
 mod replication;
+mod violations;
 mod without_disk;
 mod writes;
 

@@ -3,7 +3,12 @@
 use super::*;
 
 /// Returns an append of entries after [`START`], each given by its term and size.
-fn append(leader: u64, term: u64, entries: &[(u64, usize)], commit: u64) -> ReplicaMessage {
+pub(super) fn append(
+    leader: u64,
+    term: u64,
+    entries: &[(u64, usize)],
+    commit: u64,
+) -> ReplicaMessage {
     let mut append = message(MessageType::MsgAppend, leader, 2, term, START.index);
     append.0.log_term = START.term;
     append.0.commit = commit;
@@ -19,7 +24,7 @@ fn append(leader: u64, term: u64, entries: &[(u64, usize)], commit: u64) -> Repl
 }
 
 impl Member {
-    fn follower() -> Member {
+    pub(super) fn follower() -> Member {
         Member::new(2, START, Membership::of_voters(1..=5))
     }
 

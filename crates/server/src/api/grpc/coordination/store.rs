@@ -164,10 +164,7 @@ impl CallerStore {
     pub(super) async fn propose(&self, txn: AdmittedWrite) -> Result<TxnOutcome, Error> {
         let response = match self.writes.propose(txn).await? {
             ApplyResponse::Txn(response) => response.read()?,
-            response => {
-                bug!("unexpected response to a transaction: {response:?}");
-                return Err(ProposeError::Internal.into());
-            }
+            response => return Err(ProposeError::unexpected(&response).into()),
         };
 
         let pair = response
@@ -253,8 +250,7 @@ impl CallerStore {
 /// Converts a revision in a response of the store, which is always present and valid.
 pub(super) fn stored_revision(revision: Option<i64>) -> Result<Revision, Error> {
     revision.and_then(Revision::new).ok_or_else(|| {
-        bug!("the store has responded with revision {revision:?}");
-        ProposeError::Internal.into()
+        ProposeError::from(bug!("the store has responded with revision {revision:?}")).into()
     })
 }
 
@@ -286,8 +282,8 @@ impl QueueView {
             .map(|(key, found)| {
                 let Some(newest) = found.newest else {
                     // Skipping the key could give a lock to two callers.
-                    bug!("a key at the newest revision has no newest version");
-                    return Err(ProposeError::Internal.into());
+                    let violation = bug!("a key at the newest revision has no newest version");
+                    return Err(ProposeError::from(violation).into());
                 };
                 Ok((key, newest.create))
             })

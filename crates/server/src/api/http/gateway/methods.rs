@@ -89,10 +89,8 @@ impl Gateway {
 
     /// Returns the services for a request.
     pub(super) fn grpc(&self, request: &Parts) -> Result<Grpc, Status> {
-        (self.find_grpc)(&request.extensions).ok_or_else(|| {
-            bug!("a request has no gRPC service");
-            Status::internal("the gateway has no services")
-        })
+        (self.find_grpc)(&request.extensions)
+            .ok_or_else(|| Status::internal(bug!("a request has no gRPC service").to_string()))
     }
 
     /// Returns the route for a path, which may be percent-encoded.

@@ -29,6 +29,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
@@ -608,7 +609,7 @@ impl Driver {
             return Ok(());
         }
 
-        self.record_applied();
+        self.record_applied()?;
         self.end_broken_lineage();
         if let Some(round) = self.feed.reads.rounds.next() {
             self.replica.read_index(round);
@@ -628,9 +629,9 @@ impl Driver {
             return self.local.health.failure().map_or(Ok(()), Err);
         }
 
-        self.feed.publish_committed(self.replica.committed());
+        self.feed.publish_committed(self.replica.committed())?;
         let log_start = self.replica.log().start().index;
-        self.check_log_start(log_start);
+        self.check_log_start(log_start)?;
         self.local.progress.set_log_start(log_start);
         self.feed.reads.serve(self.local.progress.applied());
         self.serve_rejoins();
@@ -693,7 +694,7 @@ impl Driver {
     }
 
     /// Records the applied index, and deletes log entries that are no longer needed.
-    fn record_applied(&mut self) {
+    fn record_applied(&mut self) -> Result<(), Violation> {
         // Read the applied index first and the membership changes second, since the applier publishes them in
         // the opposite order. Otherwise the replica could count a change as applied before it has received
         // it, and begin the next one. Only one change at a time is safe (section 4.1 of the thesis).
@@ -702,7 +703,7 @@ impl Driver {
         invariant!(
             applied <= committed,
             "entry {applied} is applied, but the commit index is {committed}"
-        );
+        )?;
 
         while let Ok((index, change)) = self.feed.changes.try_recv() {
             self.apply_change(index, change);
@@ -716,7 +717,7 @@ impl Driver {
         }
 
         self.revocations.forget_through(applied);
-        self.purge_log(applied);
+        self.purge_log(applied)
     }
 
     /// Responds to each request for a minimum vote position once that is committed, and drops the request if it never

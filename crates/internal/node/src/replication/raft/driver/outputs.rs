@@ -58,6 +58,11 @@ impl Driver {
 
 impl Outputs for OutputSink<'_> {
     fn send(&mut self, messages: Vec<ReplicaMessage>) {
+        // After a failed installation, they would acknowledge a store that this member doesn't have.
+        if self.halt.is_some() {
+            return;
+        }
+
         self.catching_up.track_snapshots(&messages);
         self.peers.send(messages);
     }
@@ -107,11 +112,8 @@ impl Outputs for OutputSink<'_> {
     fn install(&mut self, position: LogPosition, _: &Membership) {
         let Some(received) = self.received.take() else {
             // The log no longer has the entries that the current store lacks.
-            bug!(
-                "the log was reset to entry {} without a store",
-                position.index
-            );
-            self.halt = Some(Halt::Internal("the log was reset without a store"));
+            let index = position.index;
+            self.halt = Some(bug!("the log was reset to entry {index} without a store").into());
             return;
         };
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stentor_conventions::invariant;
+use stentor_conventions::invariants::Violation;
 use stentor_raft::{FollowerStatus, ReplicaMessage};
 use tokio::time::Instant;
 
@@ -23,11 +24,11 @@ impl Driver {
     ///
     /// The log is limited both by the number of entries and by its size. Each limit yields an index up to
     /// which entries can go, and the higher one wins.
-    pub(super) fn purge_log(&mut self, applied: u64) {
+    pub(super) fn purge_log(&mut self, applied: u64) -> Result<(), Violation> {
         let settings = &self.local.settings;
         let over_catch_up_limit = self.purgeable_keeping_bytes(settings.catch_up_bytes(), applied);
         if applied < self.purge_after && over_catch_up_limit == self.checked_excess {
-            return;
+            return Ok(());
         }
         self.checked_excess = over_catch_up_limit;
         self.purge_after = applied + settings.snapshot_catchup_entries.clamp(1, MAX_PURGE_STEP);
@@ -58,12 +59,17 @@ impl Driver {
 
         let purge_through = purgeable_by_count.max(purgeable_by_size.min(durable));
         if purge_through > self.replica.log().start().index {
+            invariant!(
+                purge_through <= durable,
+                "the log is to be purged through entry {purge_through}, but the store is durable only through {durable}"
+            )?;
             self.replica.purge(purge_through);
         }
+        Ok(())
     }
 
     /// Checks that a crash would leave a store from which the log continues: the current one, or a received one.
-    pub(super) fn check_log_start(&mut self, log_start: u64) {
+    pub(super) fn check_log_start(&mut self, log_start: u64) -> Result<(), Violation> {
         let durable = self.local.progress.durable().max(self.installed);
         self.dispensable = self.dispensable.max(durable);
 
@@ -71,7 +77,7 @@ impl Driver {
         invariant!(
             log_start <= self.dispensable || self.received.is_some(),
             "the log is purged through entry {log_start}, but the store is durable only through {durable}"
-        );
+        )
     }
 
     /// Returns the last entry, up to `applied`, that the log can delete and still keep at least `bytes`.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use stentor_conventions::bug;
 use stentor_mvcc::LogPosition;
 use stentor_raft::log::{Durability, Log};
 use stentor_raft::{Membership, Replica, ReplicaError, ReplicaOptions};
@@ -199,7 +200,7 @@ impl Driver {
         self.propose_own(op);
         self.elect_alone(applier)?;
         if self.local.view().awaits_lineage() {
-            return Err(Halt::Internal("the only voter can't begin its lineage"));
+            return Err(bug!("the only voter can't begin its lineage").into());
         }
 
         // Without a flush, a crash would repeat a fork, and drop the members that were added since.
