@@ -324,7 +324,8 @@ impl Received for Stores {
             !self.roles.lock().damaged.contains(&candidate),
             "the store {} is both adopted and moved aside",
             candidate.display()
-        );
+        )
+        .map_err(|violation| receive_error(io::Error::other(violation)))?;
 
         // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
         aside::set_stores_aside(&self.data_dir, &self.path, &self.roles.lock().damaged)
