@@ -38,7 +38,7 @@ pub enum ErrorKind {
     /// The data is damaged, and the cluster can't replace it, or the journal has lost data. Starting again doesn't
     /// help. Don't delete the directory.
     Damaged,
-    /// Anything else, such as a failed disk. Starting again may help.
+    /// Anything else, such as a failed disk or an internal error. Starting again may help.
     Other,
 }
 
@@ -130,6 +130,11 @@ pub(crate) enum ServerFailure {
     IsCopy,
     #[error("writes have failed permanently, so the server must be restarted: {0}")]
     Failed(Halt),
+    /// The running member has found a violated invariant.
+    #[error(
+        "the member has stopped, because going on could lose or reorder writes: save its log, and start it again ({0})"
+    )]
+    Internal(Halt),
     /// The journal doesn't match the entries that the running member has applied.
     #[error(transparent)]
     Journal(JournalError),
@@ -160,6 +165,7 @@ impl From<Halt> for ServerFailure {
         match halt {
             Halt::Journal(error) => ServerFailure::Journal(error),
             halt if halt.is_damage() => ServerFailure::Damaged(halt),
+            halt if halt.is_internal() => ServerFailure::Internal(halt),
             // `Failed` would advise a restart, which doesn't help here.
             halt if halt.is_too_new() => ServerFailure::Member(StartError::Halted(halt)),
             halt => ServerFailure::Failed(halt),

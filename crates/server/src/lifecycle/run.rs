@@ -269,11 +269,16 @@ impl MemberRun<'_> {
         self.host.state.send_replace(Lifecycle::Serving);
     }
 
-    /// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, waits only for damage.
+    /// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, only damage and an internal
+    /// error end the wait.
     async fn failed(&self) -> ServerFailure {
         let node = &self.member.node;
         let halt = if self.config.read_only_after_disk_failure {
-            Halt::Damaged(node.integrity.damaged().await)
+            let internal = async { Some(node.writes.failed().await).filter(Halt::is_internal) };
+            tokio::select! {
+                damage = node.integrity.damaged() => Halt::Damaged(damage),
+                Some(halt) = internal => halt,
+            }
         } else {
             node.writes.failed().await
         };
