@@ -177,7 +177,7 @@ groups:
         expr: stentor_violated_invariants_total > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has detected a bug in Stentor."
+          summary: "{{ $labels.instance }} has detected a bug in Stentor, and may have refused a request or ended a stream."
 
   - name: stentor-clients
     rules:

@@ -325,7 +325,7 @@ tests:
         eval_time: 1m
         exp_alerts:
           - exp_labels: {instance: m1, severity: warning}
-            exp_annotations: {summary: m1 has detected a bug in Stentor.}
+            exp_annotations: {summary: "m1 has detected a bug in Stentor, and may have refused a request or ended a stream."}
   - input_series: [{series: 'stentor_data_disputed{instance="m1"}', values: 0 0 1 1}]
     interval: 1m
     alert_rule_test:
