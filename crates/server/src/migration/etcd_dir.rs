@@ -1,4 +1,5 @@
-//! The directories of a member of etcd. Only their [seal](super::seal) ever changes them.
+//! The directories of a member of etcd. Only the seals of [the data](super::seal) and [the log](super::log_seal) ever
+//! change them.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader};
@@ -10,8 +11,9 @@ use stentor_conventions::layout::MEMBER;
 use stentor_conventions::placeholder::DATABASE;
 use stentor_state::etcd_snapshot::{EtcdDatabase, Wal, WalOwner};
 
+use super::log_seal::{self, LogSeal};
 use super::note::{DatabaseStamp, LogBaseline};
-use super::seal::{Seal, SealState};
+use super::seal::{Seal, SealState, is_writable};
 use super::{MigrationError, v2};
 use crate::config::Config;
 use crate::os::files;
@@ -28,7 +30,7 @@ const SECOND_SPARE: &str = "1.tmp";
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct EtcdDir {
     seal: Seal,
-    /// `None` if the log is in the folder `member`, and is set aside with it.
+    /// `None` if the log is in its default place.
     separate_log: Option<PathBuf>,
 }
 
@@ -54,8 +56,20 @@ impl EtcdDir {
     }
 
     fn log(&self) -> PathBuf {
-        let separate = self.separate_log.clone();
-        separate.unwrap_or_else(|| self.folder().join(LOG))
+        let Some(log) = &self.separate_log else {
+            return self.folder().join(LOG);
+        };
+        match log.strip_prefix(self.data().join(MEMBER)) {
+            Ok(within_folder) => self.folder().join(within_folder),
+            Err(_) => log.clone(),
+        }
+    }
+
+    /// Returns `None` if the log is set aside with the folder `member`.
+    fn log_seal(&self) -> Option<LogSeal> {
+        let log = self.separate_log.as_ref()?;
+        let is_outside = !log.starts_with(self.data().join(MEMBER));
+        is_outside.then(|| LogSeal::new(log, &self.seal.id()))
     }
 
     /// Fails if Stentor would write among etcd's files. Its data directory may be a new folder within etcd's, which
@@ -113,15 +127,40 @@ impl EtcdDir {
         self.seal.is_possible()
     }
 
+    /// Returns the directory of a separate log, if this process can't seal it.
+    pub(crate) fn unsealable_log(&self) -> Option<PathBuf> {
+        let log = self.log();
+        (self.log_seal().is_some() && !is_writable(&log)).then_some(log)
+    }
+
+    /// Fails if etcd would find its old log in a separate directory.
+    pub(crate) fn ensure_log_is_sealed(&self) -> Result<(), MigrationError> {
+        match self.log_seal() {
+            Some(seal) if seal.is_open().map_err(unreadable(&self.log()))? => {
+                Err(MigrationError::NotSealed(self.log()))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Keeps etcd from starting. `data_dir` is Stentor's.
     pub(crate) fn seal(&self, data_dir: &Path) -> Result<(), MigrationError> {
         let path = self.data().to_owned();
         let sealed = self.seal.apply(&resolve(data_dir));
+        sealed.map_err(|cause| MigrationError::Seal { path, cause })?;
+
+        // The log comes last, so that etcd can't start on a part of it.
+        let path = self.log();
+        let sealed = self.log_seal().map_or(Ok(()), |seal| seal.apply());
         sealed.map_err(|cause| MigrationError::Seal { path, cause })
     }
 
     /// Lets etcd start again.
     pub(crate) fn unseal(&self) -> Result<(), MigrationError> {
+        let path = self.log();
+        let unsealed = self.log_seal().map_or(Ok(()), |seal| seal.remove());
+        unsealed.map_err(|cause| MigrationError::Unseal { path, cause })?;
+
         let path = self.data().to_owned();
         let unsealed = self.seal.remove();
         unsealed.map_err(|cause| MigrationError::Unseal { path, cause })
@@ -243,8 +282,12 @@ impl EtcdDir {
     /// Returns the names of the segments from the oldest to the newest, and fails if there is none. Each name begins
     /// with a sequence number of fixed width.
     fn segments(&self) -> Result<Vec<String>, MigrationError> {
-        let mut names = self.log_names()?;
-        names.retain(|name| name.ends_with(".wal"));
+        let mut names = log_seal::segments(&self.log()).map_err(unreadable(&self.log()))?;
+        if let Some(seal) = self.log_seal() {
+            names.extend(seal.set_aside().map_err(unreadable(&self.log()))?);
+            names.sort_unstable();
+        }
+
         if names.is_empty() {
             return Err(MigrationError::NoLog(self.log()));
         }
@@ -260,7 +303,10 @@ impl EtcdDir {
 
         let mut segments = Vec::new();
         for name in &names[first.unwrap_or(0)..] {
-            let path = self.log().join(name);
+            let path = match self.log_seal() {
+                Some(seal) => seal.locate(name),
+                None => self.log().join(name),
+            };
             let file = File::open(&path).map_err(unreadable(&path))?;
             segments.push(BufReader::new(file));
         }

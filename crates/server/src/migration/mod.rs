@@ -6,6 +6,7 @@
 pub(crate) mod agreement;
 mod error;
 mod etcd_dir;
+mod log_seal;
 mod membership;
 pub(crate) mod note;
 mod seal;

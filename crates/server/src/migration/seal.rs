@@ -4,6 +4,7 @@
 //! folder itself is set aside, unchanged. **At no moment may etcd find nothing there**, since it would then serve an
 //! empty store without authentication.
 
+use std::borrow::Cow;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt as _;
@@ -72,6 +73,11 @@ impl Seal {
     /// Returns etcd's data directory.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Returns the random part of the folder's name, which identifies the migration.
+    pub(super) fn id(&self) -> Cow<'_, str> {
+        self.aside.extension().unwrap_or_default().to_string_lossy()
     }
 
     /// Returns whether a start script may erase everything in the data directory once it is sealed.
@@ -212,12 +218,12 @@ enum Exchange {
 }
 
 /// Writes a file that everybody can read, whatever the umask is. Root writes the seal, but etcd's user looks at it.
-fn write_for_all(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write_for_all(path: &Path, text: &str) -> io::Result<()> {
     durable::replace(path, text.as_bytes(), 0o644)?;
     fs::set_permissions(path, Permissions::from_mode(0o644))
 }
 
-fn is_writable(directory: &Path) -> bool {
+pub(super) fn is_writable(directory: &Path) -> bool {
     rustix::fs::access(directory, Access::WRITE_OK).is_ok()
 }
 

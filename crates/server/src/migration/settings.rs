@@ -24,6 +24,13 @@ pub(crate) fn problems_before_import(config: &Config, note: &MigrationNote) -> V
             note.etcd.data().display()
         ));
     }
+    if let Some(log) = note.etcd.unsealable_log() {
+        problems.push(format!(
+            "etcd's log in {} can't be sealed. Run this command as root or as etcd's user. The directory must not be \
+             read-only",
+            log.display()
+        ));
+    }
     problems
 }
 

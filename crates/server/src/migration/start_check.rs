@@ -45,6 +45,7 @@ fn check_etcd(note: &MigrationNote, finish: &FinishNote) -> Result<(), Migration
         SealState::Open | SealState::Broken => {
             Err(MigrationError::NotSealed(etcd.data().to_owned()))
         }
-        SealState::Sealed | SealState::Foreign | SealState::Empty => Ok(()),
+        SealState::Sealed => etcd.ensure_log_is_sealed(),
+        SealState::Foreign | SealState::Empty => Ok(()),
     }
 }

@@ -1,6 +1,7 @@
 //! The seal that keeps etcd from starting on its old data, and `stentor migrate abandon`, which removes it.
 
 use std::fs;
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use stentor_harness::process::Running;
@@ -8,7 +9,7 @@ use stentor_harness::programs::Release;
 
 use super::machines::{ETCD, Machines, STENTOR, files};
 
-/// Uses a data directory that is not Bitnami's, and a separate log, which stays in its place.
+/// Uses a data directory that is not Bitnami's, and a separate log.
 async fn seal_and_unseal(release: Release) -> Result<()> {
     let mut machines = Machines::start(release.clone(), 1)?;
     machines.run(0, &["put a 1"])?;
@@ -20,6 +21,8 @@ async fn seal_and_unseal(release: Release) -> Result<()> {
     fs::rename(data.join("member/wal"), &log)?;
     let data_flag = format!("--etcd-data-dir={}", data.display());
     let log_flag = format!("--etcd-wal-dir={}", log.display());
+    machines.migrate(0, &["import", &data_flag, &log_flag])?;
+    // The command finds the log again after it has set it aside.
     machines.migrate(0, &["import", &data_flag, &log_flag])?;
 
     machines.set_aside(0, "etcd")?;
@@ -51,6 +54,73 @@ async fn no_release_starts_on_a_sealed_directory() -> Result<()> {
         seal_and_unseal(release).await.context(number)?;
     }
     Ok(())
+}
+
+/// Moves back to an etcd with a `--wal-dir`, and at first forgets that directory.
+async fn move_back_with_separate_log(release: Release) -> Result<()> {
+    let mut machines = Machines::start(release.clone(), 1)?;
+    machines.run(0, &["put a old", "put b old"])?;
+    machines.stop([0]).await?;
+    let log = machines.directory(0, "log");
+    let member = machines.directory(0, ETCD).join("member");
+    fs::rename(member.join("wal"), &log)?;
+
+    let log_flag = format!("--etcd-wal-dir={}", log.display());
+    machines.migrate(0, &["import", &log_flag])?;
+    machines.start_stentor(&[0])?;
+    machines.run(0, &["put a new", "del b", "freeze"])?;
+    let expected = machines.content(0)?;
+    machines.export_for_etcd(&[0], "restored")?;
+    machines.stop([0]).await?;
+
+    fs::remove_file(&member)?;
+    fs::rename(machines.directory(0, "restored").join("member"), &member)?;
+    let wal_dir = format!("--wal-dir={}", log.display());
+    machines.servers[0].flags.push(wal_dir);
+    machines.etcd_refuses(0, ETCD).await?;
+
+    // These are the guide's commands.
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", "rm -f $wal/*.wal; cp -p $member/wal/*.wal $wal"]);
+    ensure!(
+        shell
+            .env("wal", &log)
+            .env("member", &member)
+            .status()?
+            .success()
+    );
+    fs::remove_dir_all(member.join("wal"))?;
+    machines.start_etcd(&[0])?;
+    assert_eq!(machines.content(0)?, expected);
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_release_replays_its_old_log_after_a_move_back() -> Result<()> {
+    for release in Release::since_or_skip(35) {
+        let number = release.number;
+        move_back_with_separate_log(release).await.context(number)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn stentor_does_not_start_beside_an_unsealed_log() -> Result<()> {
+    let Some(mut machines) = Machines::start_newest(1)? else {
+        return Ok(());
+    };
+    machines.stop([0]).await?;
+    let log = machines.directory(0, "log");
+    fs::rename(machines.directory(0, ETCD).join("member/wal"), &log)?;
+    machines.migrate(0, &["import", &format!("--etcd-wal-dir={}", log.display())])?;
+
+    for (path, ..) in files(&log) {
+        let name = path.file_name().context("no name")?;
+        fs::rename(log.join(&path), log.join(name))?;
+    }
+    machines.refuses_to_start(0, "the seal in").await?;
+    machines.migrate(0, &["finish"])?;
+    machines.start_stentor(&[0])
 }
 
 #[tokio::test]
