@@ -15,7 +15,7 @@ use tonic::{Request, Status, Streaming};
 use crate::cluster::checksum::Checksum;
 use crate::cluster::maintenance::Member;
 use crate::fault::Fault;
-use crate::transport::{Plan, Purpose, RetryRule, Tracked, stub};
+use crate::transport::{Plan, Purpose, RetryRule, Tracked, require_current, stub};
 use crate::{Endpoint, Error, ErrorKind, Result};
 
 /// Stream of a backup of the store, which etcd calls a snapshot; see [`Member::snapshot`].
@@ -31,6 +31,9 @@ impl Member {
     /// Streams a backup of the store, in the format that restore tools expect: the last 32 bytes are the SHA-256 of the
     /// rest. The checksum is verified at the end of the stream, so keep a backup only if the stream ended without an
     /// error.
+    ///
+    /// A member of Stentor first confirms that it has all acknowledged writes, so the call fails if the member is cut off
+    /// from the majority. A member of etcd sends what it has.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -53,9 +56,29 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn snapshot(&self) -> Result<Backup> {
+        self.backup(require_current).await
+    }
+
+    /// Like [`snapshot`](Member::snapshot), but takes whatever the member has, even if that lacks acknowledged writes.
+    /// Use it to rescue the data of a cluster without a majority.
+    ///
+    /// # Errors
+    /// Returns the errors of [`snapshot`](Member::snapshot).
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the request, which has no side effects.
+    pub async fn snapshot_allowing_stale(&self) -> Result<Backup> {
+        self.backup(|_| {}).await
+    }
+
+    async fn backup(&self, add_metadata: fn(&mut Request<()>)) -> Result<Backup> {
+        let open = move |channel, mut metadata| {
+            add_metadata(&mut metadata);
+            open_snapshot(channel, metadata)
+        };
         let timeouts = self.core.timeouts().only_for_sending();
         let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, RetryRule::Always, timeouts);
-        let completed = self.core.call_with(plan, open_snapshot, |_| None).await?;
+        let completed = self.core.call_with(plan, open, |_| None).await?;
 
         let endpoint = completed.connection.endpoint;
         let chunks = Box::pin(verify_chunks(completed.response, endpoint.clone()));

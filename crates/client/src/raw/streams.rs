@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{
 use tonic::{Response, Status, Streaming};
 
 use crate::raw::{Client, Error, Result};
-use crate::transport::stub;
+use crate::transport::{require_current, stub};
 
 /// The responses of a streaming call. Dropping it ends the call.
 #[derive(Debug)]
@@ -38,9 +38,25 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn snapshot(&self) -> Result<Responses<SnapshotResponse>> {
+        self.open_snapshot(self.request(SnapshotRequest {})).await
+    }
+
+    /// Like [`snapshot`](Self::snapshot), but a member of Stentor first confirms that it has all acknowledged writes.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn current_snapshot(&self) -> Result<Responses<SnapshotResponse>> {
+        let mut request = self.request(SnapshotRequest {});
+        require_current(&mut request);
+        self.open_snapshot(request).await
+    }
+
+    async fn open_snapshot(
+        &self,
+        request: tonic::Request<SnapshotRequest>,
+    ) -> Result<Responses<SnapshotResponse>> {
         let mut stub = stub!(MaintenanceClient<_>, self.opened.channel.clone());
-        let opened = stub.snapshot(self.request(SnapshotRequest {})).await;
-        self.responses(opened)
+        self.responses(stub.snapshot(request).await)
     }
 
     /// Renews a lease, within the call timeout. A TTL of 0 means that the lease doesn't exist any more.

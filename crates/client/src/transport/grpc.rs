@@ -37,6 +37,15 @@ pub(crate) fn require_leader<T>(request: &mut Request<T>) {
         .insert("hasleader", MetadataValue::from_static("true"));
 }
 
+/// Asks a member of Stentor to send a snapshot only if it has all acknowledged writes.
+#[cfg(any(feature = "backup", feature = "raw"))]
+pub(crate) fn require_current<T>(request: &mut Request<T>) {
+    let key = stentor_proto::grpc::CURRENT_METADATA;
+    request
+        .metadata_mut()
+        .insert(key, MetadataValue::from_static("true"));
+}
+
 /// Sends a request with the given metadata, and decodes the response.
 pub(crate) async fn unary<Q: Unary>(
     channel: Tracked,

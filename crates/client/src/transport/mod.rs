@@ -61,6 +61,8 @@ pub use credentials::Secret;
 #[cfg(feature = "raw")]
 pub(crate) use credentials::SecretKind;
 pub(crate) use duration::{bounded, lengthened, sleep_until, within};
+#[cfg(any(feature = "backup", feature = "raw"))]
+pub(crate) use grpc::require_current;
 pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
 pub use methods::Unary;

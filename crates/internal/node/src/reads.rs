@@ -119,6 +119,14 @@ impl Reads {
         if self.local.is_learner() && !self.local.settings.learner_serves {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
+        self.catch_up_even_as_learner().await
+    }
+
+    /// Like [`Reads::catch_up`], for the calls that a learner always serves.
+    ///
+    /// # Errors
+    /// Returns `Timeout` or `Stopped` if no majority has confirmed which writes there are.
+    pub async fn catch_up_even_as_learner(&self) -> Result<(), ProposeError> {
         Ok(self.barrier.pass().await?)
     }
 

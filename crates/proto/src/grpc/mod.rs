@@ -16,3 +16,7 @@ pub const USER_METADATA: &str = "stentor-user-bin";
 /// Metadata key in the response headers of a watch stream, with which Stentor tells that it serves the stream itself.
 /// Clients ignore the value.
 pub const SERVER_METADATA: &str = "stentor-server";
+
+/// Metadata key of a call of `Maintenance.Snapshot`, with any value. The member then sends a snapshot only once it has all
+/// writes that were acknowledged before the call. etcd ignores it.
+pub const CURRENT_METADATA: &str = "stentor-current";

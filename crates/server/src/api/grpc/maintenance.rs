@@ -19,6 +19,7 @@ use stentor_proto::etcdserverpb::{
     MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse,
 };
+use stentor_proto::grpc::CURRENT_METADATA;
 use stentor_proto::{EtcdError, Revision};
 use stentor_transport::{Charge, CurrentConnection, STALL_TIME};
 use tokio::sync::mpsc;
@@ -166,6 +167,14 @@ impl maintenance_server::Maintenance for MaintenanceService {
     type SnapshotStream = Replies<SnapshotResponse>;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
+        if request.metadata().contains_key(CURRENT_METADATA) {
+            // Fail at once, since clients set no time limit for this call.
+            if self.leadership.leader().is_none() {
+                return Err(EtcdError::NoLeader.into());
+            }
+            self.reads.catch_up_even_as_learner().await?;
+        }
+
         let mut charge = account(&request).for_response();
         let snapshot = self
             .maintenance
