@@ -211,12 +211,14 @@ fn doctor_examines_all_members_and_health_explains_a_lost_majority() {
         ],
     );
 
-    // The survivor can't know whether its data is current, so it is saved only if it is named alone.
+    // The survivor can't know whether its data is current, so it is saved only on request, and if it is named alone.
     let save = format!("snapshot save {}", members[0].path("backup").display());
     let both = format!("{endpoint},{}", members[1].address());
     let refused = ours(&both, &format!("{save} --command-timeout=300ms"));
     assert!(refused.err.contains("name only that one"), "{refused:?}");
-    ok(&endpoint, &save);
+    let rescue = format!("{save} --allow-stale");
+    assert_eq!(ours(&both, &rescue).code, 128);
+    ok(&endpoint, &rescue);
 }
 
 #[test]

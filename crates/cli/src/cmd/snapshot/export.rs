@@ -9,6 +9,7 @@ use stentor_cli::snapshot::{MAGIC, SnapshotFormat};
 use stentor_mvcc::internal::Uncached;
 use stentor_proto::freezepb::FreezeAction;
 
+use super::download::{Download, Freshness};
 use super::file::{PartialFile, SnapshotInput, io_failure, read_summary, too_new};
 use super::{run_interruptibly, save, stopped};
 use crate::cmd::freeze::{self, Freeze};
@@ -132,7 +133,8 @@ async fn download_frozen(target: &Path, session: &Session) -> Result<(Freeze, Sn
     let directory = target.with_file_name(".");
     let file = tempfile::tempfile_in(directory).map_err(write_failure)?;
     let out = file.try_clone().map_err(write_failure)?;
-    save::fetch_from(&client, out, write_failure, session).await?;
+    let download = Download::start(&client, Freshness::Current, session).await?;
+    save::receive(download, out, write_failure).await?;
 
     let name = "the snapshot of the cluster".into();
     Ok((freeze, SnapshotInput { file, name }))

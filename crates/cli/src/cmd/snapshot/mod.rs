@@ -1,5 +1,6 @@
 //! `snapshot`: saves, inspects, restores and converts snapshots.
 
+mod download;
 mod export;
 mod file;
 mod kine;
@@ -12,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_cli::snapshot::SnapshotFormat;
 
+use self::download::Freshness;
 use self::file::{SnapshotInput, open_etcd, read_summary, too_new};
 use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
@@ -37,11 +39,15 @@ To move back to etcd, first freeze the cluster, which then refuses all writes:
 pub(crate) enum SnapshotCommand {
     /// Save a member's store to a file
     ///
-    /// With several endpoints, the snapshot comes from the first member whose data is up to date. The command can also
+    /// The snapshot comes from the first endpoint that confirms that it has all acknowledged writes. The command can also
     /// save the keys of kine, which k3s uses instead of etcd.
     Save {
         /// File to write, readable only by its owner, or - for standard output
         file: Vec<PathBuf>,
+        /// Save whatever the only endpoint has, even if that lacks acknowledged writes. For rescuing the data of a cluster
+        /// without a majority
+        #[arg(long)]
+        allow_stale: bool,
     },
     /// Show information about a snapshot file of Stentor or etcd
     Status {
@@ -64,8 +70,9 @@ impl SnapshotCommand {
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         match self {
-            SnapshotCommand::Save { file } => match file.as_slice() {
-                [file] => save::save(file, session).await,
+            SnapshotCommand::Save { file, allow_stale } => match file.as_slice() {
+                [file] if allow_stale => save::save(file, Freshness::Any, session).await,
+                [file] => save::save(file, Freshness::Current, session).await,
                 _ => Err(CliFailure::args(
                     "snapshot save expects one argument <filename>",
                 )),

@@ -5,21 +5,17 @@ use std::io::{self, IsTerminal as _, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use indicatif::ProgressBar;
-use stentor_client::raw::{Client, Error, Responses};
 use stentor_mvcc::internal::Uncached;
 use stentor_mvcc::internal::snapshot_header::HASH;
 use stentor_mvcc::snapshot::Trailer;
-use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{RangeRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 
+use super::download::{Download, Freshness};
 use super::file::{PartialFile, STDIO_PATH, io_failure};
-use super::{kine, run_interruptibly, stopped};
-use crate::failure::{CliFailure, Exit, Result, io_text, text};
+use super::{run_interruptibly, stopped};
+use crate::failure::{CliFailure, Exit, Result, io_text};
 use crate::interrupts::Interrupts;
 use crate::print::show;
-use crate::progress::bytes_bar;
 use crate::session::Session;
 
 /// Number of chunks that may wait to be written.
@@ -27,9 +23,9 @@ const WAITING_CHUNKS: usize = 8;
 
 /// Saves a snapshot to FILE.part, and renames it to FILE after verifying and syncing it. Removes the partial file after
 /// a failure.
-pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
+pub(super) async fn save(path: &Path, freshness: Freshness, session: &Session) -> Result<()> {
     if path == Path::new(STDIO_PATH) {
-        return to_standard_output(session).await;
+        return to_standard_output(freshness, session).await;
     }
 
     // Install the signal handlers first, so that no signal leaves the partial file behind.
@@ -38,7 +34,7 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
 
     let write_failure = io_failure("write", &part.path);
     let version = tokio::select! {
-        fetched = fetch(part.file.try_clone().map_err(write_failure)?, write_failure, session) => fetched?,
+        fetched = fetch(part.file.try_clone().map_err(write_failure)?, write_failure, freshness, session) => fetched?,
         () = interrupts.next() => return Err(stopped()),
     };
     run_interruptibly(&mut interrupts, move |_| part.persist()).await?;
@@ -50,14 +46,14 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
     show(out)
 }
 
-async fn to_standard_output(session: &Session) -> Result<()> {
+async fn to_standard_output(freshness: Freshness, session: &Session) -> Result<()> {
     if io::stdout().is_terminal() {
         return Err(CliFailure::args(
             "standard output is a terminal: redirect it, or name a file",
         ));
     }
 
-    fetch(crate::os::stdout()?, output_failure, session).await?;
+    fetch(crate::os::stdout()?, output_failure, freshness, session).await?;
     Ok(())
 }
 
@@ -74,21 +70,19 @@ fn output_failure(error: io::Error) -> CliFailure {
 async fn fetch(
     out: File,
     write_failure: impl Fn(io::Error) -> CliFailure,
+    freshness: Freshness,
     session: &Session,
 ) -> Result<String> {
-    let client = choose_member(session).await?;
-    fetch_from(&client, out, write_failure, session).await
+    let download = Download::choose(freshness, session).await?;
+    receive(download, out, write_failure).await
 }
 
-/// Like [`fetch`], from the member at the end of this connection.
-pub(super) async fn fetch_from(
-    client: &Client,
+/// Like [`fetch`], for a download that has begun.
+pub(super) async fn receive(
+    mut download: Download,
     out: File,
     write_failure: impl Fn(io::Error) -> CliFailure,
-    session: &Session,
 ) -> Result<String> {
-    let mut download = Download::start(client, session).await?;
-
     let (sender, mut receiver) = mpsc::channel::<Bytes>(WAITING_CHUNKS);
     // Another thread writes, so that the connection stays alive while a disk or the reader of a pipe is slow.
     let writer = tokio::task::spawn_blocking(move || {
@@ -121,102 +115,6 @@ pub(super) async fn fetch_from(
         ));
     }
     Ok(download.version)
-}
-
-/// Connects to the first endpoint that has all acknowledged writes, since a member that is cut off would
-/// silently send an old backup. A single endpoint is used without this check.
-async fn choose_member(session: &Session) -> Result<Client> {
-    if session.endpoints.len() <= 1 {
-        return Ok(session.connect().await?);
-    }
-
-    for endpoint in &session.endpoints {
-        match connect_if_current(session, endpoint).await {
-            Ok(client) => {
-                eprintln!("Saving the snapshot of {endpoint}");
-                return Ok(client);
-            }
-            // All members would refuse this user.
-            Err(
-                error @ Error::Etcd(
-                    EtcdError::AuthFailed | EtcdError::UserEmpty | EtcdError::PermissionDenied,
-                ),
-            ) => return Err(error.into()),
-            Err(error) => eprintln!("Skipping {endpoint}: {}", text(&error)),
-        }
-    }
-
-    Err(CliFailure::error(
-        "no endpoint has confirmed that its data is current. To save what a member has, even if that is old, \
-         name only that one in --endpoints",
-    ))
-}
-
-/// Connects to a member, and does a linearizable read, which succeeds only once the member has caught up.
-async fn connect_if_current(session: &Session, endpoint: &str) -> Result<Client, Error> {
-    let client = session.connect_once(&[endpoint.to_owned()]).await?;
-    let read = RangeRequest {
-        key: "health".into(),
-        count_only: true,
-        ..Default::default()
-    };
-    client.call(read).await?;
-    Ok(client)
-}
-
-/// A snapshot that is being received, with a progress bar.
-struct Download {
-    /// `None` if `first_chunk` is the whole snapshot, as it is for kine.
-    stream: Option<Responses<SnapshotResponse>>,
-    first_chunk: Option<SnapshotResponse>,
-    version: String,
-    bar: ProgressBar,
-}
-
-impl Download {
-    /// Requests the snapshot. The command timeout applies until the first data arrives.
-    async fn start(client: &Client, session: &Session) -> Result<Download> {
-        let opening = tokio::time::timeout(session.command_timeout, async {
-            let mut stream = client.snapshot().await?;
-            let first_chunk = stream.next().await?;
-            Ok::<_, Error>((stream, first_chunk))
-        });
-
-        let (stream, first_chunk) = match opening.await.map_err(|_| Error::DeadlineExceeded)? {
-            Ok((stream, first_chunk)) => (Some(stream), first_chunk),
-            Err(_) if kine::is_kine(client, session).await => (
-                None,
-                Some(SnapshotResponse {
-                    blob: kine::snapshot(client, session).await?,
-                    ..Default::default()
-                }),
-            ),
-            Err(error) => return Err(error.into()),
-        };
-
-        Ok(Download {
-            stream,
-            first_chunk,
-            version: String::new(),
-            bar: bytes_bar("fetching"),
-        })
-    }
-
-    async fn next(&mut self) -> Result<Option<Bytes>> {
-        let chunk = match (self.first_chunk.take(), &mut self.stream) {
-            (None, Some(stream)) => stream.next().await?,
-            (first_chunk, _) => first_chunk,
-        };
-        let Some(chunk) = chunk else { return Ok(None) };
-
-        self.bar.inc(chunk.blob.len() as u64);
-        self.bar
-            .set_length(self.bar.position().saturating_add(chunk.remaining_bytes));
-        if !chunk.version.is_empty() {
-            self.version = chunk.version;
-        }
-        Ok(Some(chunk.blob))
-    }
 }
 
 /// Writes a snapshot to `out` while hashing it. Withholds the snapshot's trailing hash until that is known to match.

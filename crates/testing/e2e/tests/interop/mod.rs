@@ -22,6 +22,7 @@ mod relay;
 mod relay_faults;
 mod session;
 mod snapshot;
+mod stale_backups;
 mod tls;
 pub(crate) mod tool;
 mod watch;
