@@ -27,7 +27,7 @@ use crate::api::http::{self, MemberProbe, gateway};
 use crate::api::{console, grpc, peer};
 use crate::config::Config;
 use crate::ops::audit::AuditLog;
-use crate::ops::backups::Scheduler;
+use crate::ops::backups::{DbBackup, Scheduler};
 use crate::ops::metrics::MemberMetrics;
 use crate::ops::watchers::Sampler;
 use crate::ops::{history_growth, prefix_usage};
@@ -118,6 +118,8 @@ pub struct Member {
     pub(crate) clients: TransportServer,
     /// The connections of other members.
     pub(crate) peers: TransportServer,
+    /// Cancelled once clients are served.
+    serving: CancellationToken,
     stop: CancellationToken,
     /// Closed last, after all calls have ended.
     audit_log: Option<AuditLog>,
@@ -183,7 +185,8 @@ impl Member {
             stop,
         };
         spawner.spawn_upkeep(&node, &hub)?;
-        spawner.spawn_reports_and_backups(&node, &hub)?;
+        let serving = CancellationToken::new();
+        spawner.spawn_reports_and_backups(&node, &hub, &serving)?;
         spawner.spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
         let tracer = spawner.spawn_tracer()?;
 
@@ -223,6 +226,7 @@ impl Member {
                 stop.clone(),
             ),
             metrics,
+            serving,
             stop: stop_on_error.disarm(),
             audit_log: None,
         })
@@ -301,8 +305,9 @@ impl Member {
         result
     }
 
-    /// Makes gRPC health checks report that clients are served.
+    /// Makes gRPC health checks report that clients are served, and lets the backup at `member/snap/db` begin.
     pub async fn set_serving(&self) {
+        self.serving.cancel();
         self.health
             .set_service_status("", ServingStatus::Serving)
             .await;
@@ -385,11 +390,12 @@ impl TaskSpawner<'_> {
         self.spawn_until_stop(environment.workers, "watchers", both)
     }
 
-    /// Starts the tasks that report the use of space, and that take scheduled snapshots.
+    /// Starts the tasks that report the use of space, and that take backups.
     fn spawn_reports_and_backups(
         &mut self,
         node: &Arc<Node>,
         hub: &Arc<Hub>,
+        serving: &CancellationToken,
     ) -> Result<(), StartError> {
         let quota_bytes = node.writes.quota_bytes();
         let warning = history_growth::run(node.local.clone(), quota_bytes, self.stop.clone());
@@ -407,6 +413,10 @@ impl TaskSpawner<'_> {
 
         if let Some(scheduler) = Scheduler::new(node, self.config, &self.metrics.snapshots) {
             self.spawn_until_stop(Workers::Tasks, "snapshots", scheduler.run().boxed())?;
+        }
+        if let Some(backup) = DbBackup::new(node, self.config, &self.metrics.snapshots) {
+            let running = backup.run(serving.clone(), self.stop.clone());
+            self.spawn(Workers::Tasks, "db-backup", running.boxed())?;
         }
         Ok(())
     }

@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use stentor_conventions::db_backup::{self, Database};
 use stentor_conventions::layout::{MEMBER, MEMBER_FILE};
-use stentor_conventions::placeholder;
 
 use crate::failure::{CliFailure, Result};
 use crate::print::show;
@@ -51,7 +51,7 @@ fn skip(data_dir: &Path, reason: &str) -> Result<()> {
         return show(format!("Nothing to do in {name}: {reason}\n"));
     }
 
-    let problem = if placeholder::has_real_database(&member).map_err(unreadable)? {
+    let problem = if db_backup::inspect(&member).map_err(unreadable)? == Database::Foreign {
         "is a data directory of etcd: use etcd's own etcdutl"
     } else {
         "is not a data directory: check --data-dir"

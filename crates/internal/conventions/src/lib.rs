@@ -3,8 +3,8 @@
 //! - **Faults.** [`invariant!`] states an invariant, and [`bug!`] reports a violated one. [`failpoints!`] declares where
 //!   tests may inject a crash.
 //! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
-//! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`] and [`placeholder`] describe
-//!   the data directory, which both the server and `stentorctl` write.
+//! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`], [`placeholder`] and
+//!   [`db_backup`] describe the data directory, which both the server and `stentorctl` write.
 //! - **Resources.** [`cpu`] decides when long work gives way to requests, and [`memory`] divides the memory limit.
 //! - **Units.** [`parse_bool`], [`parse_duration`] and [`parse_size`] define the notation of all flags.
 //!
@@ -13,6 +13,7 @@
 
 mod boolean;
 pub mod cpu;
+pub mod db_backup;
 mod debug;
 pub mod durable;
 mod duration;

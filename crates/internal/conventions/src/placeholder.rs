@@ -2,7 +2,8 @@
 //!
 //! Programs that manage etcd look for these names to find out whether a member has run before: k0s checks that
 //! `snap/db` exists and isn't a directory, and RKE2 checks for the directory `wal`. etcd can use neither placeholder,
-//! so it refuses to start instead of serving an empty store.
+//! so it refuses to start instead of serving an empty store. A member that serves replaces the first one by
+//! [a backup](crate::db_backup), which etcd can't use either.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -20,13 +21,12 @@ pub const WAL: &str = "wal/stentor.wal";
 const NOTE: &str = "This file keeps etcd out of a data directory of Stentor. It has no data, so a copy is no backup.\n";
 
 /// Every database and snapshot has at least this size, while [`NOTE`] is smaller.
-const MIN_DATABASE_BYTES: u64 = 512;
+pub(crate) const MIN_DATABASE_BYTES: u64 = 512;
 const _: () = assert!((NOTE.len() as u64) < MIN_DATABASE_BYTES);
 
-/// Returns whether [`DATABASE`] is large enough to be a real database, or a snapshot in either format.
-pub fn has_real_database(member: &Path) -> io::Result<bool> {
-    let found = metadata(&member.join(DATABASE))?;
-    Ok(found.is_some_and(|found| found.is_file() && found.len() >= MIN_DATABASE_BYTES))
+/// Returns whether this is the content of a placeholder.
+pub fn is_note(content: &[u8]) -> bool {
+    content == NOTE.as_bytes()
 }
 
 /// Creates the [`DATABASE`] placeholder, which keeps etcd from starting. Write the file `identity` first, or a crash in
@@ -41,7 +41,7 @@ pub fn complete(member: &Path) -> io::Result<()> {
     write_note(member, WAL)
 }
 
-fn write_note(member: &Path, name: &str) -> io::Result<()> {
+pub(crate) fn write_note(member: &Path, name: &str) -> io::Result<()> {
     let path = member.join(name);
     // Keep whatever is there, except for an empty file, which etcd would turn into a database.
     if metadata(&path)?.is_some_and(|found| !found.is_file() || found.len() > 0) {
@@ -57,7 +57,7 @@ fn write_note(member: &Path, name: &str) -> io::Result<()> {
     durable::replace(&path, NOTE.as_bytes(), 0o600)
 }
 
-fn metadata(path: &Path) -> io::Result<Option<fs::Metadata>> {
+pub(crate) fn metadata(path: &Path) -> io::Result<Option<fs::Metadata>> {
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         found => found.map(Some),

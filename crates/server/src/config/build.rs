@@ -92,6 +92,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         log: LogConfig::default(),
         audit,
         read_only_after_disk_failure: values.bool(flags::READ_ONLY_AFTER_DISK_FAILURE),
+        db_backup: values.bool(flags::DB_BACKUP),
         auto_repair: values.bool(flags::AUTO_REPAIR),
         relay: None,
         journal: None,

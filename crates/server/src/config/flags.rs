@@ -459,6 +459,7 @@ section! {
     MEMORY_BYTES: Size = Acts("memory-bytes", "0", "Amount of memory for which the caches and buffers are sized, in bytes; 0 for 4 GiB. If the machine or container has less memory, the amount is lowered. This isn't a hard limit, since the key index grows with the store");
     READ_ONLY_AFTER_DISK_FAILURE: Bool = Acts("read-only-after-disk-failure", "false", "Keep serving serializable reads after a permanent disk failure, instead of exiting with status 1");
     SLOW_WATCHER_TIME: Duration = Acts("slow-watcher-time", "10s", "Log and count a watcher as slow if it is behind for longer than this; 0 to disable");
+    DB_BACKUP: Bool = Acts("db-backup", "true", "Keep a recent snapshot at member/snap/db in --data-dir, for backup jobs that copy this file of etcd. Without it, a copy of the file holds no data. No effect on relays or with --journal");
     SNAPSHOT_DIR: Text = Acts("snapshot-dir", "", "Directory for scheduled snapshots, outside of --data-dir; none are taken without it. Members can share one. Not for relays");
     SNAPSHOT_INTERVAL: Duration = Acts("snapshot-interval", "1d", "Time between scheduled snapshots. Snapshots are taken at multiples of this interval in UTC (at midnight for 1d), and at startup if a snapshot is due");
     SNAPSHOT_RETENTION: Uint = Acts("snapshot-retention", "7", "Number of scheduled snapshots of this member that are kept; 0 keeps all");

@@ -120,6 +120,8 @@ pub struct Config {
     pub keepalive: Keepalive,
     /// Settings of scheduled snapshots, if there are any.
     pub snapshots: Option<SnapshotConfig>,
+    /// Keeps a recent snapshot at `member/snap/db`.
+    pub db_backup: bool,
     /// Prefix whose largest parts are exported as metrics.
     pub prefix_metrics: Option<String>,
     /// Interval of progress notifications; at least 100 ms.

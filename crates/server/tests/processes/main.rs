@@ -10,6 +10,7 @@
 mod harness;
 
 mod damage;
+mod db_backup;
 mod demo;
 mod formats;
 mod generations;

@@ -12,7 +12,7 @@ use std::{panic, thread};
 use bytes::{Buf as _, Bytes};
 use indicatif::ProgressBar;
 use stentor_cli::snapshot::{MAGIC, SnapshotError, SnapshotSummary, summarize};
-use stentor_conventions::durable;
+use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::internal::Uncached;
 use stentor_state::etcd_snapshot::EtcdSnapshot;
 use tempfile::TempPath;
@@ -105,6 +105,13 @@ impl SnapshotInput {
         let has_magic = file.read_exact(&mut start).is_ok() && start == *MAGIC;
         file.rewind()?;
         Ok(has_magic)
+    }
+
+    /// Returns whether the file is the text that a member has at `member/snap/db` in place of a backup.
+    fn is_placeholder(&self) -> bool {
+        let mut file = &self.file;
+        let start = file.rewind().and_then(|()| read_chunk(file));
+        start.is_ok_and(|start| placeholder::is_note(&start))
     }
 
     /// Returns a reader that starts at the beginning of the file, and shows a progress bar with `label`.
@@ -241,6 +248,11 @@ fn summarize_input(input: &SnapshotInput, source: &mut impl Read) -> Result<Snap
         .map_err(|error| unreadable(path, error))?;
 
     summarize(source, metadata.len()).map_err(|error| match error {
+        SnapshotError::Length(_) if input.is_placeholder() => CliFailure::error(format!(
+            "{} holds no data: it is a copy of member/snap/db from a server that had no backup there. Use another \
+             backup, and see \"Copies of member/snap/db\" in docs/guides/backups.md",
+            path.display()
+        )),
         SnapshotError::Length(_) => CliFailure::error(format!(
             "{} is not a complete snapshot: {error}",
             path.display()

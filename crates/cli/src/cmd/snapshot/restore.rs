@@ -8,13 +8,14 @@ use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use stentor_cli::snapshot::{SnapshotFormat, SnapshotSummary};
 use stentor_conventions::layout::{self, MEMBER, MEMBER_FILE, RESTORE_NOTE, SNAPSHOT};
 use stentor_conventions::{durable, placeholder};
 use stentor_mvcc::internal::Uncached;
-use stentor_mvcc::internal::snapshot_header::{HASH, encode_restore};
+use stentor_mvcc::internal::snapshot_header::{HASH, encode_restore, read_header};
 use stentor_proto::storagepb::{self, MemberRecord};
 use stentor_state::etcd_snapshot::EtcdDatabase;
 
@@ -23,6 +24,7 @@ use super::file::{
     unreadable,
 };
 use crate::failure::{CliFailure, Result};
+use crate::moment;
 use crate::print::show;
 
 /// The advice after a restore without `--initial-cluster`. Users of etcdutl expect a cluster of one in that case.
@@ -104,6 +106,7 @@ impl Restore {
             .find(|dir| dir.is_dir())
             .unwrap_or(Path::new("."));
         let input = SnapshotInput::open(file, existing_ancestor, stop)?;
+        refuse_backup_beside_newer_data(file)?;
 
         let members_note = if members.is_empty() {
             MEMBERS_FROM_FLAGS
@@ -130,9 +133,10 @@ impl Restore {
         install_snapshot(&input, hash_check, restore, &dir, stop)?;
 
         warn_about_owner(&dir, existing_ancestor);
+        let age_note = describe_age(&input).unwrap_or_default();
         let dir = dir.display();
         show(format!(
-            "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n{members_note}"
+            "Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n{age_note}{members_note}"
         ))
     }
 
@@ -185,6 +189,40 @@ impl Restore {
         });
         Ok(records.collect())
     }
+}
+
+/// Refuses the file `member/snap/db` within a data directory of Stentor. Runbooks for etcd restore that file in order to
+/// get a member's latest data.
+fn refuse_backup_beside_newer_data(file: &Path) -> Result<()> {
+    let Ok(path) = file.canonicalize() else {
+        return Ok(());
+    };
+    let member = durable::parent(durable::parent(&path));
+    if !path.ends_with(placeholder::DATABASE) || !member.join(MEMBER_FILE).exists() {
+        return Ok(());
+    }
+
+    Err(CliFailure::error(format!(
+        "{} may lack writes that the rest of {} has. To go on with all of them, start the server there once with \
+         --force-new-cluster, or use `stentor salvage` if it is damaged. To restore the file anyway, copy it elsewhere first",
+        file.display(),
+        member.display()
+    )))
+}
+
+/// Returns a line that says when a snapshot of Stentor was taken, since the time of a copied file doesn't show that.
+fn describe_age(input: &SnapshotInput) -> Option<String> {
+    let mut file = &input.file;
+    file.rewind().ok()?;
+    let header = read_header(&mut file).ok()?;
+
+    let taken =
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(header.created_unix_ms))?;
+    Some(format!(
+        "It has the writes up to revision {}, and was taken at {}.\n",
+        header.revision,
+        moment::local(taken)?
+    ))
 }
 
 /// Whether a snapshot must match the hash at its end.

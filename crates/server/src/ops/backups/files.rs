@@ -1,4 +1,4 @@
-//! The files of scheduled snapshots. All functions block.
+//! The files of snapshots. All functions block.
 
 use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File};
@@ -130,6 +130,27 @@ impl Series {
         Ok(self.list()?.iter().map(|saved| saved.time).collect())
     }
 
+    /// Creates the file for a snapshot, and its directory. `data_dirs` are the member's own directories.
+    pub(super) fn create_partial(&self, data_dirs: &[PathBuf]) -> Result<Partial, Error> {
+        let directory = &self.directory;
+        DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(directory)
+            .map_err(file_error("create", directory))?;
+        self.remove_partial()?;
+
+        let shares_disk_with_data = data_dirs
+            .iter()
+            .any(|data_dir| device(data_dir) == device(directory));
+        let reserved_bytes = if shares_disk_with_data {
+            RESERVED_BYTES
+        } else {
+            0
+        };
+        Partial::create(&self.partial, reserved_bytes)
+    }
+
     pub(super) fn remove_partial(&self) -> Result<(), Error> {
         remove(&self.partial)
     }
@@ -170,37 +191,24 @@ pub(crate) fn exist(directory: &Path, name: &str) -> io::Result<bool> {
 pub(super) struct Partial {
     file: File,
     path: PathBuf,
-    /// True if the member's data is on the same file system.
-    shares_disk_with_data: bool,
+    /// Free space that must be left for the member's data.
+    reserved_bytes: u64,
 }
 
 impl Partial {
-    /// Creates the file and its directory, readable only by the owner. `data_dirs` are the member's own directories.
-    pub(super) fn create(series: &Series, data_dirs: &[PathBuf]) -> Result<Partial, Error> {
-        let directory = &series.directory;
-        DirBuilder::new()
-            .mode(0o700)
-            .recursive(true)
-            .create(directory)
-            .map_err(file_error("create", directory))?;
-
-        series.remove_partial()?;
-        let path = &series.partial;
+    /// Creates the file, readable only by the owner.
+    pub(super) fn create(path: &Path, reserved_bytes: u64) -> Result<Partial, Error> {
         let file = File::options()
             .read(true)
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path);
-        let file = file.map_err(file_error("create", path))?;
 
-        let shares_disk_with_data = data_dirs
-            .iter()
-            .any(|data_dir| device(data_dir) == device(directory));
         Ok(Partial {
-            file,
-            path: path.clone(),
-            shares_disk_with_data,
+            file: file.map_err(file_error("create", path))?,
+            path: path.to_owned(),
+            reserved_bytes,
         })
     }
 
@@ -208,7 +216,7 @@ impl Partial {
     pub(super) fn append(&mut self, chunk: &[u8], remaining: u64) -> Result<(), Error> {
         // Check the free space for each chunk, because other processes use the disk too.
         let needed = chunk.len() as u64 + remaining;
-        ensure_room(free_bytes(&self.file), needed, self.shares_disk_with_data)?;
+        ensure_room(free_bytes(&self.file), needed, self.reserved_bytes)?;
 
         // Sync each chunk, because one large sync at the end could stall writes to the log.
         self.file
@@ -237,25 +245,20 @@ fn device(path: &Path) -> Option<u64> {
     Some(fs::metadata(path).ok()?.dev())
 }
 
-fn ensure_room(free: Option<u64>, needed: u64, shares_disk_with_data: bool) -> Result<(), Error> {
+fn ensure_room(free: Option<u64>, needed: u64, reserved: u64) -> Result<(), Error> {
     let Some(free) = free else {
         return Ok(());
     };
 
-    let reserved = if shares_disk_with_data {
-        RESERVED_BYTES
-    } else {
-        0
-    };
     match (needed + reserved).saturating_sub(free) {
         0 => Ok(()),
-        missing if shares_disk_with_data => Err(Error::NoSpaceBesideData { missing }),
+        missing if reserved > 0 => Err(Error::NoSpaceBesideData { missing }),
         missing => Err(Error::NoSpace { missing }),
     }
 }
 
 /// Returns the free space of a file's disk, if it is known. Some network file systems report a size of 0.
-fn free_bytes(file: &File) -> Option<u64> {
+pub(super) fn free_bytes(file: &File) -> Option<u64> {
     let disk = rustix::fs::fstatvfs(file)
         .ok()
         .filter(|disk| disk.f_blocks > 0)?;
@@ -286,13 +289,13 @@ fn sync(directory: &Path) -> Result<(), Error> {
     }
 }
 
-fn remove(path: &Path) -> Result<(), Error> {
+pub(super) fn remove(path: &Path) -> Result<(), Error> {
     unless_missing(fs::remove_file(path))
         .map(drop)
         .map_err(file_error("delete", path))
 }
 
-fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |cause| Error::File {
         action,
         path: path.to_owned(),
@@ -329,7 +332,7 @@ mod tests {
         data.extend(trailer.finish());
 
         for changed in [None, Some(0), Some(60), Some(data.len() - 1)] {
-            let mut partial = Partial::create(&series, &[]).unwrap();
+            let mut partial = series.create_partial(&[]).unwrap();
             partial.append(&data, 0).unwrap();
             if let Some(at) = changed {
                 partial.file.write_all_at(&[!data[at]], at as u64).unwrap();
@@ -395,13 +398,13 @@ mod tests {
 
     #[test]
     fn room_is_left_for_the_data_of_the_member() {
-        assert!(ensure_room(Some(100), 100, false).is_ok() && ensure_room(None, 100, true).is_ok());
+        assert!(ensure_room(Some(100), 100, 0).is_ok() && ensure_room(None, 100, 1).is_ok());
         assert!(matches!(
-            ensure_room(Some(99), 100, false),
+            ensure_room(Some(99), 100, 0),
             Err(Error::NoSpace { missing: 1 })
         ));
         assert!(matches!(
-            ensure_room(Some(RESERVED_BYTES), 100, true),
+            ensure_room(Some(RESERVED_BYTES), 100, RESERVED_BYTES),
             Err(Error::NoSpaceBesideData { missing: 100 })
         ));
     }

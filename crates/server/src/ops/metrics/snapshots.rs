@@ -1,11 +1,11 @@
-//! Scheduled snapshots.
+//! The backups that a member takes by itself.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use stentor_transport::metrics::Register as _;
 
-/// Metrics of scheduled snapshots, which stay at zero if there are none. Clones share them.
+/// Metrics of a member's own backups, which stay at zero if there are none. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotMetrics {
     /// Time of the newest snapshot in Unix seconds.
@@ -14,6 +14,8 @@ pub struct SnapshotMetrics {
     pub interval: Gauge,
     /// Number of failed attempts to take a snapshot, or to delete old ones.
     pub failures: Counter,
+    /// 1 if the backup at `member/snap/db` can't be kept up to date.
+    pub db_backup_failing: Gauge,
 }
 
 impl SnapshotMetrics {
@@ -28,6 +30,10 @@ impl SnapshotMetrics {
             failures: registry.add(
                 "stentor_snapshot_failures",
                 "Number of failed attempts to take a scheduled snapshot or to delete old ones",
+            ),
+            db_backup_failing: registry.add(
+                "stentor_db_backup_failing",
+                "Whether this member can't keep its backup at member/snap/db up to date, so that a copy of the file is old or holds no data",
             ),
         }
     }

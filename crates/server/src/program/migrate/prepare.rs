@@ -21,7 +21,7 @@ const RESERVED_BYTES: u64 = 256 << 20;
 
 const NEXT_STEPS: &str = "\
 Once all machines are prepared, stop and disable etcd on all of them, and run `stentor migrate finish` on each.
-Backup jobs must use `snapshot save` from then on: a copy of Stentor's member/snap/db is no backup.
+If a backup job copies member/snap/db, give it Stentor's path, or better change it to `snapshot save`.
 ";
 
 type StepResult<T> = Result<T, Box<dyn Error>>;

@@ -209,6 +209,8 @@ async fn a_repair_without_room_waits_until_the_old_store_is_moved_away() {
         truncate_log(&data);
         part.damage(&data, Harm::Flip);
         let table = fs::read(&Part::Table.find(&data)[0]).unwrap();
+        // The member would give up this backup, and then have room.
+        fs::remove_file(data.join("member/snap/db")).unwrap();
 
         let mount = three[0].path("disk");
         fs::create_dir(&mount).unwrap();
