@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use stentor_conventions::db_backup::{self, Database};
 use stentor_conventions::layout::MEMBER_FILE;
 use stentor_conventions::placeholder;
 use stentor_raft::log;
@@ -79,7 +80,7 @@ impl Contents {
     fn refuse_data_of_etcd(&self, path: &Path) -> Result<(), DataDirError> {
         let folder = path.join(MEMBER);
         let is_ours = self.member != MemberFileState::Missing || self.holds_keys();
-        let has_database = placeholder::has_real_database(&folder).in_directory(path)?;
+        let has_database = db_backup::inspect(&folder).in_directory(path)? == Database::Foreign;
 
         if !is_ours && (has_database || has_log_of_etcd(&folder).in_directory(path)?) {
             return Err(DataDirError::OfEtcd { path: path.into() });

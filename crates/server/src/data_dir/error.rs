@@ -27,7 +27,8 @@ pub(crate) enum DataDirError {
     /// The directory contains data of etcd, and none of Stentor.
     #[error(
         "{path} contains the data of an etcd server, which Stentor can't use directly: move it into a new --data-dir \
-         with `stentor migrate`, or try a snapshot of it with `stentorctl snapshot restore` (docs/guides/from-etcd.md)"
+         with `stentor migrate`, or try a snapshot of it with `stentorctl snapshot restore` (docs/guides/from-etcd.md). \
+         That command also restores a backup that you have put at member/snap/db"
     )]
     OfEtcd { path: PathBuf },
     /// The directory is etcd's, after a migration has sealed it.
@@ -71,11 +72,11 @@ pub(crate) enum DataDirError {
          Once another member has all the data, delete the folders `damaged.*` there"
     )]
     DamagedTooOften { path: PathBuf },
-    /// There is a real database or a snapshot in place of the placeholder.
+    /// There is a real database or a snapshot at `member/snap/db` that the member has not put there.
     #[error(
-        "{path} belongs to Stentor, but has a database at member/snap/db, which Stentor doesn't read. If you put it there \
-         to restore it, use `stentorctl snapshot restore`. If etcd was started here, it has neither read nor changed the \
-         data of Stentor: stop etcd, move only `member/snap` out of {path}, and start Stentor again"
+        "{path} belongs to Stentor, but has a database at member/snap/db that Stentor has not put there. If you want \
+         to restore it, use `stentorctl snapshot restore`. Stentor's data is unchanged, even if etcd was started here. \
+         To go on with that data, stop any etcd, move only `member/snap` out of {path}, and start Stentor again"
     )]
     UsedByEtcd { path: PathBuf },
     /// Files of a member are directly in the data directory.
