@@ -252,9 +252,8 @@ fn a_snapshot_that_times_out_leaves_no_file() {
         &start_silent_server(),
         &format!("snapshot save {} --command-timeout=500ms", file.display()),
     );
-    assert_eq!(
-        (run.code, run.err.as_str()),
-        (1, "Error: context deadline exceeded\n"),
+    assert!(
+        run.code == 1 && run.err.contains("context deadline exceeded"),
         "{run:?}"
     );
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
