@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <netdb.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
@@ -49,9 +50,34 @@ int fsync(int fd) {
     return REAL(fsync)(fd);
 }
 
+static int is_manifest(int fd) {
+    char link[32], path[4096] = "";
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/MANIFEST-");
+}
+
+// As on Linux, only one sync fails, and the unwritten data can still be read. The request is replaced by a report of the
+// number of bytes that the disk has.
+static int sync_manifest(int fd, const char *request, const char *report) {
+    static _Atomic long synced_bytes;
+    int is_writer = (fcntl(fd, F_GETFL) & O_ACCMODE) != O_RDONLY;
+    if (is_writer && rename(request, report) == 0) {
+        FILE *file = fopen(report, "w");
+        fprintf(file, "%ld", (long)synced_bytes);
+        fclose(file);
+        errno = EIO;
+        return -1;
+    }
+
+    struct stat file;
+    if (fstat(fd, &file) == 0) synced_bytes = file.st_size;
+    return REAL(fdatasync)(fd);
+}
+
 int fdatasync(int fd) {
     wait_while_frozen();
-    return REAL(fdatasync)(fd);
+    const char *request = getenv("FAIL_SYNC_REQUEST"), *report = getenv("FAIL_SYNC_REPORT");
+    return request && report && is_manifest(fd) ? sync_manifest(fd, request, report) : REAL(fdatasync)(fd);
 }
 
 int flock(int fd, int operation) {

@@ -2,6 +2,7 @@
 //!
 //! - The first sector of a file with the sticky bit can't be read.
 //! - Syncs wait while the disk is [frozen](freeze).
+//! - A sync of RocksDB's manifest [fails](fail_manifest_sync).
 //! - Locks follow the rules of NFS, as flock(2) describes them.
 //! - Host names under `.test` resolve to 127.0.0.1.
 
@@ -28,6 +29,8 @@ pub(super) fn add_to(servers: &mut [Server]) {
         for server in servers {
             server.set_variable("LD_PRELOAD", library.to_str());
             server.set_variable("FROZEN_MARKER", server.path("frozen").to_str());
+            server.set_variable("FAIL_SYNC_REQUEST", server.path("fail-sync").to_str());
+            server.set_variable("FAIL_SYNC_REPORT", server.path("failed-sync").to_str());
         }
     }
 }
@@ -40,6 +43,17 @@ pub(super) fn freeze(server: &Server) {
 /// Undoes [`freeze`].
 pub(super) fn thaw(server: &Server) {
     fs::remove_file(server.path("frozen")).unwrap();
+}
+
+/// Makes RocksDB's next sync of a manifest fail with EIO.
+pub(super) fn fail_manifest_sync(server: &Server) {
+    fs::write(server.path("fail-sync"), "").unwrap();
+}
+
+/// Returns the number of bytes of the manifest that were synced before [`fail_manifest_sync`] took effect.
+pub(super) fn synced_manifest_bytes(server: &Server) -> usize {
+    let report = fs::read_to_string(server.path("failed-sync")).unwrap();
+    report.parse().unwrap()
 }
 
 /// Makes reads of the first sector fail with EIO, also if the file is open already.
