@@ -4,12 +4,14 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stentor_conventions::durable;
 
 use super::errors::io_error;
-use super::manifest::{END_MARKER_FILE, EndMarker};
+use super::manifest::{END_MARKER_FILE, EndMarker, ManifestFailures, MarkerWriter};
+use super::torn;
 use super::trash::Intake;
 use crate::engine::parse::format::{self, DirectoryFormat};
 use crate::engine::{Blob, BlobWriter, EngineError};
@@ -37,7 +39,8 @@ pub(super) struct DatabaseDirectory {
     /// True if there has never been a database.
     pub(super) is_new: bool,
     /// Set once the database is open, so that a failed attempt changes nothing.
-    marker: Mutex<Option<EndMarker>>,
+    marker: Mutex<Option<MarkerWriter>>,
+    pub(super) manifest_failures: Arc<ManifestFailures>,
     /// Held while a blob is opened or replaced.
     blobs: Mutex<()>,
     _lock: Lock,
@@ -104,9 +107,17 @@ impl DatabaseDirectory {
         if !is_new {
             // Check the manifest before RocksDB sees it. RocksDB would delete the tables that a truncated manifest
             // omits.
-            EndMarker::read(&path)?.unwrap_or_default().check(&path)?;
+            let marker = EndMarker::read(&path)?.unwrap_or_default();
+            marker.check(&path)?;
+
+            // RocksDB deletes its own log after a flush, without waiting for the marker. With such a log, the end of the
+            // manifest may therefore be all that leads to acknowledged writes.
+            if !has_log && let Some(end) = marker.find_torn_end(&path)? {
+                torn::cut_manifest(&path, &end)?;
+            }
         }
         Ok(DatabaseDirectory {
+            manifest_failures: ManifestFailures::new(&path),
             path,
             is_new,
             marker: Mutex::new(None),
@@ -119,18 +130,14 @@ impl DatabaseDirectory {
     pub(super) fn opened(&self) -> Result<(), EngineError> {
         self.marker
             .lock()
-            .insert(EndMarker::default())
+            .insert(MarkerWriter::new(self.manifest_failures.clone()))
             .advance(&self.path)?;
-
-        let path = self.path.join(END_MARKER_FILE);
-        durable::sync(&path).map_err(io_error("sync", &path))?;
         sync_directory(&self.path)
     }
 
-    /// Records the current end of the manifest, unless another thread is doing so. The marker may lag.
+    /// Records the current end of the manifest.
     pub(super) fn mark_manifest_end(&self) {
-        if let Some(mut marker) = self.marker.try_lock()
-            && let Some(marker) = marker.as_mut()
+        if let Some(marker) = self.marker.lock().as_mut()
             && let Err(error) = marker.advance(&self.path)
         {
             tracing::debug!(%error, "can't record the end of the manifest");
@@ -139,7 +146,7 @@ impl DatabaseDirectory {
 
     /// Checks the manifest of the open database.
     pub(super) fn check_manifest(&self) -> Result<(), EngineError> {
-        let marker = *self.marker.lock();
+        let marker = self.marker.lock().as_ref().map(MarkerWriter::marker);
         marker.unwrap_or_default().check(&self.path)
     }
 

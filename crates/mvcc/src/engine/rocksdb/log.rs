@@ -7,6 +7,7 @@ use ::rocksdb::{InfoLogger, LogLevel};
 use parking_lot::Mutex;
 
 use super::errors::{contains_any, from_text, is_no_space};
+use super::manifest::ManifestFailures;
 use super::trash::Intake;
 use crate::engine::EngineError;
 use crate::engine::failure::WriteFailure;
@@ -40,10 +41,15 @@ impl BackgroundError {
         })
     }
 
-    /// Returns the logger that detects these errors, and tells `trash` about tables.
-    pub(super) fn logger(self: &Arc<Self>, trash: Intake) -> InfoLogger {
+    /// Returns the logger that detects these errors, and passes all messages to `trash` and `manifest`.
+    pub(super) fn logger(
+        self: &Arc<Self>,
+        trash: Intake,
+        manifest: Arc<ManifestFailures>,
+    ) -> InfoLogger {
         let error = self.clone();
         InfoLogger::new_callback_logger(LogLevel::Info, move |level, message| {
+            manifest.follow(message);
             trash.follow(message);
             error.message(level, message.trim_end());
         })

@@ -2,18 +2,24 @@
 //!
 //! The manifest lists the tables. RocksDB takes one that is cut short for the result of a crash: it opens an older
 //! state, and deletes the newer tables. So the engine records in an *end marker* how much of the manifest is durable,
-//! and checks that before RocksDB touches anything. The marker may lag, but is never ahead.
+//! and checks that before RocksDB touches anything. The marker covers every flush that the engine has reported as
+//! durable. It may lag behind RocksDB's background work, but is never ahead of the disk.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::errors::io_error;
+use super::errors::{contains_any, io_error};
 use crate::engine::EngineError;
 use crate::engine::parse::log::complete_len;
 
 /// The file with the marker. Once it exists, the database has been created.
 pub(super) const END_MARKER_FILE: &str = "STENTOR-MANIFEST";
+
+/// Messages that RocksDB logs when it can't write or sync its manifest.
+const FAILED_WRITE: [&str; 2] = ["MANIFEST write ", "Error in committing version edit"];
 
 /// The durable beginning of a manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,60 +111,172 @@ impl EndMarker {
         Ok(None)
     }
 
+    /// Finds an unfinished write after the marked part of the current manifest. Returns `None` if there is none, or if
+    /// the marker is for another manifest, and so doesn't say which part is durable.
+    pub(super) fn find_torn_end(self, directory: &Path) -> Result<Option<TornEnd>, EngineError> {
+        if current_manifest_number(directory)? != Some(self.number) {
+            return Ok(None);
+        }
+
+        let name = manifest_name(self.number);
+        let mut intact = read(&directory.join(&name))?.unwrap_or_default();
+        let unmarked = usize::try_from(self.len)
+            .ok()
+            .and_then(|len| intact.get(len..))
+            .unwrap_or_default();
+        let torn_bytes = unmarked.len() - complete_len(unmarked, self.len);
+        if torn_bytes == 0 {
+            return Ok(None);
+        }
+
+        intact.truncate(intact.len() - torn_bytes);
+        Ok(Some(TornEnd { name, intact }))
+    }
+}
+
+/// A manifest that ends with an unfinished write.
+pub(super) struct TornEnd {
+    /// Name of its file.
+    pub(super) name: String,
+    /// Its content before that write.
+    pub(super) intact: Vec<u8>,
+}
+
+/// Remembers the newest manifest that couldn't be written or synced.
+///
+/// After a failed sync, Linux marks the unwritten pages as clean. They can still be read, and later syncs succeed, but
+/// the disk doesn't have them. So the marker must not advance in such a manifest. RocksDB abandons it too, and begins a
+/// new one if it goes on.
+pub(super) struct ManifestFailures {
+    directory: PathBuf,
+    /// Number of that manifest, or 0.
+    newest: AtomicU64,
+}
+
+impl ManifestFailures {
+    pub(super) fn new(directory: &Path) -> Arc<ManifestFailures> {
+        Arc::new(ManifestFailures {
+            directory: directory.to_owned(),
+            newest: AtomicU64::new(0),
+        })
+    }
+
+    /// Notes the failure that a message of RocksDB's log reports, if any. Call it from the logger itself, before RocksDB
+    /// can begin the next manifest.
+    pub(super) fn follow(&self, message: &str) {
+        if contains_any(message, &FAILED_WRITE) {
+            let number = current_manifest_number(&self.directory).ok().flatten();
+            self.note(number.unwrap_or(u64::MAX));
+        }
+    }
+
+    fn note(&self, number: u64) {
+        self.newest.fetch_max(number, Ordering::SeqCst);
+    }
+
+    fn affect(&self, number: u64) -> bool {
+        number <= self.newest.load(Ordering::SeqCst)
+    }
+}
+
+/// Keeps the end marker of an open database up to date.
+pub(super) struct MarkerWriter {
+    marker: EndMarker,
+    /// The current manifest with its number. It stays open, because Linux reports a failed write to each descriptor
+    /// that was open at the time, but not to later ones.
+    manifest: Option<(u64, File)>,
+    failures: Arc<ManifestFailures>,
+}
+
+impl MarkerWriter {
+    pub(super) fn new(failures: Arc<ManifestFailures>) -> MarkerWriter {
+        MarkerWriter {
+            marker: EndMarker::default(),
+            manifest: None,
+            failures,
+        }
+    }
+
+    pub(super) fn marker(&self) -> EndMarker {
+        self.marker
+    }
+
     /// Records what was added to the manifest. Never lowers the marker, so that damage can still be found.
     pub(super) fn advance(&mut self, directory: &Path) -> Result<(), EngineError> {
         let Some(number) =
-            current_manifest_number(directory)?.filter(|number| *number >= self.number)
+            current_manifest_number(directory)?.filter(|number| *number >= self.marker.number)
         else {
             return Ok(());
         };
 
+        let manifest = directory.join(manifest_name(number));
+        let synced = self.sync_manifest(number, &manifest);
+        let Some(next) = synced.map_err(io_error("sync", &manifest))? else {
+            return Ok(());
+        };
+
         let path = directory.join(END_MARKER_FILE);
-        self.advance_to(number, directory, &path)
+        self.save(next, directory, &path)
             .map_err(io_error("write", &path))
     }
 
-    /// Moves the marker to the last complete write in the manifest `number`, and saves it in the file `path`.
-    fn advance_to(&mut self, number: u64, directory: &Path, path: &Path) -> io::Result<()> {
-        let known = if number == self.number {
-            *self
+    /// Makes the complete writes in the manifest `number` durable, and returns the marker for them. Returns `None` if
+    /// there are no new ones, or if they may never reach the disk.
+    fn sync_manifest(&mut self, number: u64, path: &Path) -> io::Result<Option<EndMarker>> {
+        let known = if number == self.marker.number {
+            self.marker
         } else {
             EndMarker {
                 number,
                 ..EndMarker::default()
             }
         };
+        let (_, manifest) = match &mut self.manifest {
+            Some(open) if open.0 == number => open,
+            other => other.insert((number, File::open(path)?)),
+        };
 
-        let mut manifest = File::open(directory.join(manifest_name(number)))?;
         let mut added = Vec::new();
         manifest.seek(SeekFrom::Start(known.len))?;
         manifest.read_to_end(&mut added)?;
         // Ignore an incomplete write at the end: RocksDB may roll it back, as it does when the disk is full.
         added.truncate(complete_len(&added, known.len));
         if added.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
 
-        // The marker must never be ahead of the disk, and RocksDB may not have synced these writes yet.
-        manifest.sync_data()?;
-        if number != self.number {
+        // RocksDB may not have synced these writes yet. Look for its failures only afterwards, since it may fail meanwhile.
+        manifest
+            .sync_data()
+            .inspect_err(|_| self.failures.note(number))?;
+        if self.failures.affect(number) {
+            return Ok(None);
+        }
+
+        Ok(Some(EndMarker {
+            number,
+            len: known.len + added.len() as u64,
+            crc: crc32c::crc32c_append(known.crc, &added),
+        }))
+    }
+
+    /// Saves a marker durably in the file `path`.
+    fn save(&mut self, next: EndMarker, directory: &Path, path: &Path) -> io::Result<()> {
+        if next.number != self.marker.number {
             stentor_conventions::durable::sync(directory)?;
         }
 
-        let len = known.len + added.len() as u64;
-        let next = EndMarker {
-            number,
-            len,
-            crc: crc32c::crc32c_append(known.crc, &added),
-        };
         // The file is overwritten in place, which needs no free space.
-        File::options()
+        let mut file = File::options()
             .write(true)
             .create(true)
             .truncate(false)
-            .open(path)?
-            .write_all(&next.encode())?;
-        *self = next;
+            .open(path)?;
+        file.write_all(&next.encode())?;
+        // Without this sync, damage to a flush that callers rely on could pass for a torn end after a power failure.
+        file.sync_data()?;
+
+        self.marker = next;
         Ok(())
     }
 }

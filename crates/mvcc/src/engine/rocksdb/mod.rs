@@ -127,7 +127,9 @@ impl RocksDbEngine {
         let background = BackgroundError::new(failed.clone());
         let trash = Trash::start(directory.path(), options.trash_descriptors().into())
             .map_err(io_error("start a thread for", directory.path()))?;
-        database.set_info_logger(background.logger(trash.intake().clone()));
+        database.set_info_logger(
+            background.logger(trash.intake().clone(), directory.manifest_failures.clone()),
+        );
 
         let engine = RocksDbEngine {
             db: open_or_recover(directory.path(), options, &mut database)?,
@@ -152,23 +154,13 @@ impl RocksDbEngine {
     /// Checks that every table exists and has its size. RocksDB opens most of them only when it needs them.
     fn check_tables(&self) -> Result<(), EngineError> {
         for table in self.tables()? {
-            let path = self
-                .directory
-                .path()
-                .join(table.name.trim_start_matches('/'));
-            let problem = match fs::metadata(&path) {
-                Ok(file) if file.len() == table.size as u64 => continue,
-                Ok(file) => format!("has {} bytes instead of {}", file.len(), table.size),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
-                Err(error) => return Err(io_error("find", &path)(error)),
+            let Some(damage) = find_table_damage(self.directory.path(), &table)? else {
+                continue;
             };
 
             // A compaction may have deleted the table since it was listed. Only a table that is still live is damaged.
             if self.tables()?.iter().any(|live| live.name == table.name) {
-                return Err(EngineError::Corrupt(format!(
-                    "the table {} {problem}",
-                    path.display()
-                )));
+                return Err(EngineError::Corrupt(damage));
             }
         }
         Ok(())
@@ -320,6 +312,18 @@ impl RocksDbEngine {
         }
         Ok(writes)
     }
+}
+
+/// Describes the damage if a table is missing from `directory`, or has the wrong size.
+fn find_table_damage(directory: &Path, table: &LiveFile) -> Result<Option<String>, EngineError> {
+    let path = directory.join(table.name.trim_start_matches('/'));
+    let problem = match fs::metadata(&path) {
+        Ok(file) if file.len() == table.size as u64 => return Ok(None),
+        Ok(file) => format!("has {} bytes instead of {}", file.len(), table.size),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
+        Err(error) => return Err(io_error("find", &path)(error)),
+    };
+    Ok(Some(format!("the table {} {problem}", path.display())))
 }
 
 /// Opens the database. If a power failure has [torn] the end of its log, drops that end.

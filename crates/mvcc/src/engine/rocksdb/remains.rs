@@ -42,7 +42,7 @@ impl Remains {
     /// Opens the database in `path`. Creates the directory `scratch` for links to its tables.
     pub(crate) fn open(path: &Path, scratch: &Path) -> Result<Remains, EngineError> {
         let marker = EndMarker::read(path)?.unwrap_or_default();
-        let via_manifest = match marker.check(path).and_then(|()| open(path)) {
+        let via_manifest = match marker.check(path).and_then(|()| open_read_only(path)) {
             Err(EngineError::Corrupt(_)) => None,
             via_manifest => Some(via_manifest?),
         };
@@ -225,7 +225,8 @@ fn options() -> ::rocksdb::Options {
     options
 }
 
-fn open(path: &Path) -> Result<DB, EngineError> {
+/// Opens a database as its manifest describes it, even if tables are missing or damaged.
+pub(super) fn open_read_only(path: &Path) -> Result<DB, EngineError> {
     let families = DB::list_cf(&options(), path)
         .map_err(engine_error)?
         .into_iter()

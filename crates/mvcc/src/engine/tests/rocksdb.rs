@@ -436,3 +436,58 @@ fn a_blob_that_is_synced_while_it_grows_is_saved_whole() {
     let blob = engine.load_blob("index").unwrap().unwrap();
     assert!(io::read_to_string(blob).unwrap() == parts.concat());
 }
+
+impl Directory {
+    fn manifest(&self) -> PathBuf {
+        let current = fs::read_to_string(self.path().join("CURRENT")).unwrap();
+        self.path().join(current.trim_end())
+    }
+
+    /// Damages the first write to the manifest since the copy `before`, whose end marker doesn't cover that write.
+    fn damage_manifest_since(&self, before: &Directory) {
+        let marker = "STENTOR-MANIFEST";
+        fs::copy(before.path().join(marker), self.path().join(marker)).unwrap();
+        flip(&self.manifest(), fs::read(before.manifest()).unwrap().len());
+    }
+}
+
+#[test]
+fn a_flush_with_a_torn_manifest_is_undone() {
+    let directory = Directory::new(Options::replayed());
+    let engine = directory.engine().unwrap();
+    write_numbers(&engine, 1);
+    let before = directory.copy();
+    write_numbers(&engine, 2);
+
+    let torn = directory.copy();
+    torn.damage_manifest_since(&before);
+    assert_eq!(keys(&torn.engine().unwrap(), History, "", None), "0000");
+}
+
+#[test]
+fn the_end_of_a_manifest_is_not_torn_if_rocksdb_has_acted_on_it() {
+    // A flush deletes the write-ahead log, and a compaction its tables.
+    for options in [Options::default(), Options::replayed()] {
+        let directory = Directory::new(options);
+        let engine = directory.engine().unwrap();
+        let write_table = || {
+            let batch = puts(History, &[("a", ""), ("b", "")]);
+            engine.write(batch, Durability::Buffered).unwrap();
+            engine.flush().unwrap();
+        };
+        write_table();
+        let before = directory.copy();
+        write_table();
+        if !directory.options.write_ahead_log {
+            engine.reclaim(History, None).unwrap();
+        }
+        drop(engine);
+
+        directory.damage_manifest_since(&before);
+        let tables = directory.files(".sst");
+        let manifest = fs::read(directory.manifest()).unwrap();
+        assert!(matches!(directory.refusal(), EngineError::Corrupt(_)));
+        assert!(tables.iter().all(|table| table.exists()));
+        assert_eq!(fs::read(directory.manifest()).unwrap(), manifest);
+    }
+}

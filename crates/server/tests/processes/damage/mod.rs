@@ -5,6 +5,7 @@ mod auto;
 mod copies;
 mod files;
 mod founding;
+mod manifest;
 mod repair;
 mod runbooks;
 mod stores;
