@@ -13,10 +13,12 @@ use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 use stentor_conventions::durable;
 use stentor_conventions::layout::{MEMBER_FILE, RESTORE_NOTE};
+use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::stays_unreadable;
 use stentor_node::Node;
 use stentor_proto::storagepb::{Identity, MemberRecord};
+use stentor_state::StateView;
 
 /// Version of the layout of the data directory. The store and the log have versions of their own.
 pub(super) const FORMAT: u32 = 1;
@@ -61,6 +63,10 @@ pub(crate) struct Ownership {
     pub(crate) cluster_id: Id,
     /// Id of the cluster's lineage, its unbroken sequence of writes. `None` until the member learns it.
     pub(crate) lineage: Option<Id>,
+    /// Whether the cluster [began empty](began_empty). It is kept here, since it matters when the store is lost. `None`
+    /// while the member has no data, and in files that were written before this field existed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) began_empty: Option<bool>,
     /// Id of the member's log. `None` after a repair moved the old files aside, until a new log exists.
     pub(crate) log_id: Option<Id>,
     /// Term and index that a candidate's log must reach to get this member's vote. A repair sets them. They are kept
@@ -72,7 +78,7 @@ pub(crate) struct Ownership {
 }
 
 impl Ownership {
-    /// Describes one of the members of a cluster, without a lineage.
+    /// Describes one of the members of a cluster, without its history.
     pub(super) fn new<'a>(
         identity: &Identity,
         members: impl IntoIterator<Item = &'a MemberRecord>,
@@ -87,6 +93,7 @@ impl Ownership {
             peer_urls: peer_urls(&own),
             cluster_id: Id(identity.cluster_id),
             lineage: None,
+            began_empty: None,
             log_id: identity.log_id.map(Id),
             min_vote_position: identity
                 .repair
@@ -101,6 +108,7 @@ impl Ownership {
         let member = Ownership::new(node.identity(), view.members().iter());
         Ownership {
             lineage: Id::unless_zero(view.lineage().id),
+            began_empty: began_empty(&view),
             ..member
         }
     }
@@ -117,6 +125,14 @@ impl Ownership {
             ..member
         }))
     }
+}
+
+/// Returns whether the cluster of a store began empty, and not with data from etcd or from a backup, which no log has.
+/// Returns `None` if the store has yet to receive the cluster's data.
+pub(super) fn began_empty(view: &StateView) -> Option<bool> {
+    // A move from etcd that has lost members has no predecessor, but counts as a restore.
+    let was_given_data = view.predecessor().is_some() || view.lineage().restore_id != 0;
+    (view.applied() != LogPosition::default()).then_some(!was_given_data)
 }
 
 fn peer_urls(members: &[&MemberRecord]) -> Vec<String> {

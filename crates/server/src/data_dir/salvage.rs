@@ -3,9 +3,14 @@
 //! A salvage replays the log on the best store that is completely readable. If that doesn't recover everything, it also
 //! *mends* the damaged stores: it copies their readable records to a new store, and replays the log on that.
 //!
+//! Without a readable store, the log is also replayed on an empty one. That *rebuilt* store has everything only if the
+//! cluster began empty, which the log doesn't show: after a move from etcd, it starts at the first entry too.
+//!
 //! All work is done on copies in the folder [`WORK`], so nothing changes until the result is complete. The result stays
 //! in that folder while the old files are moved aside. If the move is interrupted, the next attempt finds the result
 //! there, like any other store.
+
+mod beginning;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -37,6 +42,10 @@ use crate::config::{AuthState, Config};
 
 /// Name of the folder with the copies.
 pub(super) const WORK: &str = "salvage";
+
+/// Explains why a rebuilt store is of no use.
+const BEGAN_WITH_DATA: &str =
+    "the cluster began with data from etcd or from a backup, so its log can't replace the store";
 
 /// Reason why nothing was salvaged.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +93,8 @@ pub(crate) struct Salvaged {
     pub(crate) keys: u64,
     /// True if the log is intact, and all of it was applied.
     pub(crate) is_complete: bool,
+    /// True if the store was rebuilt from the log alone, and nothing shows whether the cluster began empty.
+    pub(crate) may_lack_beginning: bool,
     /// Number of entries that weren't applied, from the first gap in the log to its last readable entry.
     pub(crate) skipped_entries: u64,
     /// Data lost from a damaged store, except for keys that the replay of the log wrote again.
@@ -101,7 +112,7 @@ impl Salvaged {
     /// Returns whether changes to users or permissions may be lost, so that a client could regain revoked access. Any
     /// unreadable entry or record could have been such a change.
     pub(crate) fn may_change_access(&self) -> bool {
-        !self.is_complete || self.losses.has_lost_records
+        !self.is_complete || self.may_lack_beginning || self.losses.has_lost_records
     }
 }
 
@@ -147,9 +158,13 @@ impl CandidateStore {
         self.store.view().applied()
     }
 
+    fn is_rebuilt(&self) -> bool {
+        self.original.is_none()
+    }
+
     /// Returns whether this store began empty, and no entry has written to it yet.
     fn is_still_empty(&self) -> bool {
-        self.original.is_none() && self.store.view().revision().get() <= 1
+        self.is_rebuilt() && self.store.view().revision().get() <= 1
     }
 
     /// Returns whether `log` is intact, belongs to this store, and was applied completely.
@@ -158,8 +173,13 @@ impl CandidateStore {
             return false;
         };
 
-        let is_own_log = self.original.is_none() || self.log_id() == Some(log.id());
+        let is_own_log = self.is_rebuilt() || self.log_id() == Some(log.id());
         is_own_log && log.last() == self.applied()
+    }
+
+    /// Returns whether this store may lack data that the cluster began with.
+    fn may_lack_beginning(&self, began_empty: Option<bool>) -> bool {
+        self.is_rebuilt() && began_empty != Some(true)
     }
 
     /// Returns the data lost from the original, except for keys that the replay of the log wrote again.
@@ -177,7 +197,12 @@ impl CandidateStore {
     }
 
     /// Describes the result of adopting this store.
-    fn describe(&self, damage: Vec<String>, is_complete: bool) -> Salvaged {
+    fn describe(
+        &self,
+        damage: Vec<String>,
+        is_complete: bool,
+        began_empty: Option<bool>,
+    ) -> Salvaged {
         let view = self.store.view();
         let auth = view.auth();
 
@@ -192,6 +217,7 @@ impl CandidateStore {
             revision: view.revision().get(),
             keys: view.keys(),
             is_complete,
+            may_lack_beginning: self.may_lack_beginning(began_empty),
             skipped_entries: self.log_end.saturating_sub(view.applied().index),
             losses: self.remaining_losses(),
             replayed_after: self.replayed_after.get(),
@@ -234,6 +260,8 @@ struct Salvage<'a> {
     damaged_stores: Vec<PathBuf>,
     /// Names that members published in the replayed entries.
     announced_names: BTreeSet<String>,
+    /// Whether the cluster began empty; `None` as long as nothing shows that.
+    began_empty: Option<bool>,
 }
 
 impl Drop for Salvage<'_> {
@@ -261,6 +289,7 @@ pub(crate) fn salvage(
     let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
+    let began_empty = contents.ownership().and_then(|member| member.began_empty);
 
     let salvage = Salvage {
         directory,
@@ -269,6 +298,7 @@ pub(crate) fn salvage(
         damage,
         damaged_stores: Vec::new(),
         announced_names: BTreeSet::new(),
+        began_empty,
     };
     salvage.run(config, is_forced, accepted)
 }
@@ -316,7 +346,9 @@ impl Salvage<'_> {
 
         // Copying the readable records out of damaged stores is the last resort. Unlike a replay, it may produce a
         // state that the cluster never had.
-        let needs_no_mending = best.as_ref().is_some_and(|best| best.has_applied_all(log));
+        let needs_no_mending = best.as_ref().is_some_and(|best| {
+            best.has_applied_all(log) && !best.may_lack_beginning(self.began_empty)
+        });
         if !needs_no_mending {
             best = self.mend_all(best, config)?;
         }
@@ -332,7 +364,7 @@ impl Salvage<'_> {
             return Err(SalvageError::NothingLeft(damage));
         };
         let is_complete = other_voters.is_empty() && best.has_applied_all(log);
-        let mut salvaged = best.describe(damage, is_complete);
+        let mut salvaged = best.describe(damage, is_complete, self.began_empty);
         if salvaged.may_change_access() && accepted != Some(salvaged.auth) {
             return Err(SalvageError::NotAccepted(Box::new(salvaged)));
         }
@@ -370,20 +402,35 @@ impl Salvage<'_> {
         let plan = match self.best_plan(candidates)? {
             Some(plan) => plan,
             None if self.damage.is_empty() => return Ok(None),
+            None if self.began_empty == Some(false) => {
+                self.damage.push(BEGAN_WITH_DATA.to_owned());
+                return Ok(None);
+            }
             None => self.empty_store(config)?,
         };
         self.replay(plan)
     }
 
-    /// [Mends](Self::mend) each damaged store. Returns the store with the highest revision among the results and
-    /// `best`.
+    /// Mends each damaged store. Returns the store with the highest revision among `best` and the results that have
+    /// keys.
     fn mend_all(
         &mut self,
         mut best: Option<CandidateStore>,
         config: &Config,
     ) -> Result<Option<CandidateStore>, SalvageError> {
         for original in std::mem::take(&mut self.damaged_stores) {
-            let Some(mended) = self.mend(original, config)? else {
+            let Some(plan) = self.plan_mending(original, config)? else {
+                continue;
+            };
+            if let Some(candidate) = &best
+                && self.disproves(&plan, candidate)?
+            {
+                self.damage.push(BEGAN_WITH_DATA.to_owned());
+                best = None;
+            }
+
+            let mended = self.replay(plan)?;
+            let Some(mended) = mended.filter(|mended| mended.store.view().keys() > 0) else {
                 continue;
             };
 
@@ -399,13 +446,33 @@ impl Salvage<'_> {
         Ok(best)
     }
 
-    /// Builds a store from the readable records of a damaged one, and replays the log on it. Returns `None` if no keys
-    /// are recovered.
-    fn mend(
+    /// Learns from a mended store how the cluster began, if `candidate` depends on that. Returns true if `candidate`
+    /// turns out to lack the beginning.
+    fn disproves(
+        &mut self,
+        mended: &ReplayPlan,
+        candidate: &CandidateStore,
+    ) -> Result<bool, stentor_mvcc::Error> {
+        // A store that names another log says nothing about this one.
+        let is_of_this_log = mended
+            .readable_log
+            .as_ref()
+            .is_none_or(SalvagedLog::is_found);
+        if !is_of_this_log || !candidate.may_lack_beginning(self.began_empty) {
+            return Ok(false);
+        }
+
+        self.began_empty = beginning::began_empty(&mended.candidate, &candidate.store)?;
+        Ok(self.began_empty == Some(false))
+    }
+
+    /// Builds a store from the readable records of a damaged one, and finds the entries that follow it. Returns `None`
+    /// if that gives no store of this member.
+    fn plan_mending(
         &mut self,
         original: PathBuf,
         config: &Config,
-    ) -> Result<Option<CandidateStore>, SalvageError> {
+    ) -> Result<Option<ReplayPlan>, SalvageError> {
         let Some(mut candidate) = self.copy_readable_parts(original)? else {
             return Ok(None);
         };
@@ -419,9 +486,7 @@ impl Salvage<'_> {
         if !has_position {
             plan.readable_log = None;
         }
-
-        let candidate = self.replay(plan)?;
-        Ok(candidate.filter(|candidate| candidate.store.view().keys() > 0))
+        Ok(Some(plan))
     }
 
     /// Copies the readable records of a damaged store to a new one. Returns `None` if the damage prevents that.
@@ -708,8 +773,8 @@ impl Salvage<'_> {
         };
 
         match entry.as_ref().and_then(|entry| entry.op.as_ref()) {
-            // A new lineage before the first write means that the cluster was restored from a backup. The backup's data
-            // isn't in the log, so an empty store can't be brought up to date.
+            // A new lineage before the first write means that the log continues a restored or salvaged store. That
+            // store's data isn't in the log, even if the cluster once began empty.
             Some(Op::BeginLineage(_)) if candidate.is_still_empty() => {
                 return Ok(ControlFlow::Break(()));
             }
@@ -756,7 +821,7 @@ impl Salvage<'_> {
         }
 
         // If both the file and the store are lost, fall back to the names that members published in the log.
-        let has_original_store = best.is_some_and(|best| best.original.is_some());
+        let has_original_store = best.is_some_and(|best| !best.is_rebuilt());
         if recorded.is_none() && !has_original_store && self.announced_names.len() > 1 {
             others.extend(self.announced_names.clone());
         }

@@ -12,6 +12,10 @@ const NEXT_STEPS: &str = "Start the server with its usual flags. It will be the 
                     continue at a much higher revision with all history compacted, so that watchers list \
                     their keys again.";
 
+const UNKNOWN_BEGINNING: &str = "May be lost: all keys, leases and users that the cluster began with. They are not in \
+                                 the log, and nothing shows whether there were any. If the cluster began empty, there \
+                                 were none. If it was moved from etcd, restore a backup instead.";
+
 /// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
 /// `is_forced` allows this for a member of a cluster with other voters. If changes of users may be lost, the result
 /// must have the `accepted` state.
@@ -51,6 +55,10 @@ fn report(salvaged: &Salvaged, verb: &str) -> String {
         ));
     }
 
+    if salvaged.may_lack_beginning {
+        lines.push(UNKNOWN_BEGINNING.to_owned());
+    }
+
     lines.push(describe_saved(salvaged, verb));
     if let Some(aside) = &salvaged.aside {
         lines.push(format!("The old files are in {}.", aside.display()));
@@ -63,7 +71,7 @@ fn report(salvaged: &Salvaged, verb: &str) -> String {
 }
 
 fn describe_saved(salvaged: &Salvaged, verb: &str) -> String {
-    let has_losses = salvaged.losses != Losses::default();
+    let has_losses = salvaged.may_lack_beginning || salvaged.losses != Losses::default();
     let saved = if has_losses {
         "everything else"
     } else {

@@ -181,7 +181,7 @@ fn largest(files: Vec<PathBuf>) -> Vec<PathBuf> {
 }
 
 /// Returns whether a table belongs to the column family `meta`.
-fn is_record_table(table: &Path) -> bool {
+pub(super) fn is_record_table(table: &Path) -> bool {
     // The family is a property of the table. The property's key ends with "name", and its value follows.
     fs::read(table)
         .unwrap()

@@ -2,6 +2,7 @@
 
 mod advice;
 mod auto;
+mod beginnings;
 mod copies;
 mod files;
 mod founding;
