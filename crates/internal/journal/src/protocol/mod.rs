@@ -741,8 +741,10 @@ impl Protocol {
 
         // A database restored from a backup may have a snapshot behind the cursor. It then also has the rows after that
         // snapshot, so the member can read those instead.
-        let can_start_from_snapshot = self.cursor.place.position == 0 && self.snapshot.is_some();
-        self.needs_snapshot &= can_start_from_snapshot || self.has_snapshot_ahead();
+        // The rows of a restored cluster never have its backup, so a new member waits even if the snapshot is gone.
+        let starts_from_snapshot =
+            self.cursor.place.position == 0 && (self.snapshot.is_some() || self.label.is_restored);
+        self.needs_snapshot &= starts_from_snapshot || self.has_snapshot_ahead();
     }
 
     /// Commits the rows of a response, for as long as each one follows the cursor.

@@ -53,6 +53,10 @@ impl World {
     }
 
     fn add(&mut self) -> usize {
+        self.add_with(LABEL)
+    }
+
+    fn add_with(&mut self, label: Label) -> usize {
         let member = self.members.len() as u64;
         let is_bookkeeping = |entry: &Bytes| entry == "bookkeeping";
         let options = ProtocolOptions {
@@ -61,7 +65,7 @@ impl World {
             heartbeat_interval: 2 * STEP,
             is_bookkeeping,
         };
-        let protocol = Protocol::new(options, LABEL, RowCursor::default());
+        let protocol = Protocol::new(options, label, RowCursor::default());
         self.members.push(Member {
             protocol,
             applied: Vec::new(),
@@ -593,6 +597,24 @@ fn a_claim_that_is_lost_before_anyone_has_read_it_is_repeated() {
         "{:?}",
         world.leadership(0)
     );
+}
+
+/// The member has seen the snapshot, and then the database has failed over to a standby that lacks it.
+#[test]
+fn a_new_member_of_a_restored_cluster_never_starts_without_the_snapshot() {
+    let label = Label {
+        is_restored: true,
+        ..LABEL
+    };
+    let mut world = World::new(0);
+    world.tables = Tables::default();
+    world.tables.create(label.to_bytes());
+
+    let new = world.add_with(label);
+    world.protocol(new).await_snapshot();
+    world.run(&[new], TIMEOUT);
+    assert!(world.protocol(new).needs_snapshot() && !world.protocol(new).takes_entries());
+    assert!(world.tables.rows.is_empty());
 }
 
 #[test]
