@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use stentor_conventions::db_backup::{self, Database};
 use stentor_conventions::durable;
 use stentor_conventions::layout::{MEMBER, MEMBER_FILE};
-use stentor_conventions::placeholder;
 use stentor_node::Sighting;
 
 use super::contents::has_log_of_etcd;
@@ -165,8 +165,10 @@ fn is_of_etcd(folder: &Path) -> io::Result<bool> {
     }
 
     for member in [folder, &inner] {
-        let is_of_stentor = member.join(MEMBER_FILE).try_exists()?;
-        if !is_of_stentor && (has_log_of_etcd(member)? || placeholder::has_real_database(member)?) {
+        if member.join(MEMBER_FILE).try_exists()? {
+            return Ok(false);
+        }
+        if has_log_of_etcd(member)? || db_backup::inspect(member)? == Database::Foreign {
             return Ok(true);
         }
     }

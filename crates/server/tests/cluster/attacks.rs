@@ -205,6 +205,7 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let claim = CompareLogsRequest {
         sender: attacker.sender(cluster.id(other), leader),
         log,
+        ..CompareLogsRequest::default()
     };
     let compared = attacker.client(leader).compare_logs(claim).await.unwrap();
     assert!(compared.get_ref().conflicts);

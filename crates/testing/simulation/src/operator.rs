@@ -1,8 +1,10 @@
 //! The operator: changes the membership, promotes learners, moves the leadership, and compares the members' hashes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use stentor_checks::random::Random;
+use stentor_node::Node;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
@@ -13,7 +15,7 @@ use tonic::Status;
 
 use crate::calls::{MemberChannels, unary};
 use crate::member;
-use crate::world::{HostRole, SimulatedWorld, now};
+use crate::world::{HostRole, SimulatedWorld, WorldState, now};
 
 /// Host name of the operator.
 pub(crate) const NAME: &str = "operator";
@@ -30,7 +32,12 @@ pub(crate) async fn run(
 ) -> turmoil::Result {
     let calls = MemberChannels::new(hosts)?;
     loop {
-        tokio::time::sleep(random.millis(200, 2_500)).await;
+        let pause = if is_first_growth(&world.lock()) {
+            random.millis(20, 200)
+        } else {
+            random.millis(200, 2_500)
+        };
+        tokio::time::sleep(pause).await;
         if world.lock().checks_liveness {
             continue;
         }
@@ -39,6 +46,13 @@ pub(crate) async fn run(
             world.trace_event(format_args!("{NAME}: {}", error.message()));
         }
     }
+}
+
+/// Returns whether a cluster that began with one member is still growing. The operator hurries then, so that the run has
+/// time for incidents.
+fn is_first_growth(state: &WorldState) -> bool {
+    let is_small = |node: Arc<Node>| node.view().members().voters().count() < MIN_VOTERS;
+    state.settings.members == 1 && state.database.is_none() && state.members().any(is_small)
 }
 
 async fn step(

@@ -38,7 +38,7 @@ step "Without any data, the members wait for a restore"
 lose_data "${members[@]}"
 for pod in "${members[@]}"; do poll 180 k exec "$pod" -- stentorctl version; done
 lose_data "${members[@]}"
-poll 180 has_logged stentor-0 "may have scheduled snapshots"
+poll 180 has_logged stentor-0 "has scheduled snapshots in"
 is_ready || fail "a member is ready without data"
 for pod in "${members[@]}"; do poll 180 k exec "$pod" -- stentorctl version; done
 guide "Restore a backup"

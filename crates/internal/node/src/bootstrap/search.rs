@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::{BoxFuture, join, join_all};
 use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::{Identity, MemberRecord};
-use stentor_transport::Url;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
@@ -24,10 +24,10 @@ use crate::error::Damage;
 use crate::settings::NodeSettings;
 
 /// Advice for a member that has evidence of an earlier cluster.
-const HELP_WITH_EVIDENCE: &str = "check that --data-dir is correct and mounted. If other members have the data, start \
-    them, and give this one the --name that it has among them: it then repairs itself. If none has, restore a backup \
-    (docs/guides/recovery.md). To begin an empty cluster on purpose, run `stentor init` with this member's flags, and \
-    restart it";
+const HELP_WITH_EVIDENCE: &str = "if --data-dir is wrong or not mounted, correct that, and restart this member. If other \
+    members have the data, start them, and give this one the --name that it has among them: it then repairs itself. If \
+    none has, restore a backup (docs/guides/recovery.md). To begin an empty cluster on purpose, run `stentor init` with \
+    this member's flags, and restart it";
 
 /// Advice for a member that waits only for the others.
 const HELP_WITHOUT_EVIDENCE: &str = "a cluster is created once all members in --initial-cluster run without data. \
@@ -172,31 +172,23 @@ async fn ask_initial<'a>(
         .filter(|member| member.id != identity.member_id)
     {
         if let Some(urls) = settings.initial_cluster.get(&member.name) {
-            calls.extend(
-                urls.iter()
-                    .map(|url| ask_member(settings, member, url, dialer)),
-            );
+            calls.extend(urls.iter().map(|url| {
+                ask_unless_etcd(settings, url, dialer).map(move |result| (member, result))
+            }));
         }
     }
-    let mut results = join_all(calls).await;
+    let results = join_all(calls).await;
 
-    // The errors concern what is left of etcd, which doesn't matter if a running member has responded.
-    if results
+    // What is left of etcd is no reason to give up if a running member has responded.
+    let has_response = results
         .iter()
-        .any(|result| matches!(result, Ok((_, Ok(_)))))
-    {
-        results.retain(Result::is_ok);
-    }
-    results.into_iter().collect()
-}
-
-async fn ask_member<'a>(
-    settings: &NodeSettings,
-    member: &'a MemberRecord,
-    url: &Url,
-    dialer: &Dialer,
-) -> Result<MemberResponse<'a>, JoinError> {
-    Ok((member, ask_unless_etcd(settings, url, dialer).await?))
+        .any(|(_, result)| matches!(result, Ok(Ok(_))));
+    let responses = results.into_iter().map(|(member, result)| match result {
+        Ok(response) => Ok((member, response)),
+        Err(error) if has_response => Ok((member, Err(Status::unavailable(error.to_string())))),
+        Err(error) => Err(error),
+    });
+    responses.collect()
 }
 
 /// Returns the peer URLs that only a sighting has shown, unless the operator has given that cluster up.
@@ -362,6 +354,8 @@ async fn join_existing(
 
 #[cfg(test)]
 mod tests {
+    use stentor_transport::Url;
+
     use super::*;
     use crate::bootstrap::evidence::lost_data_message;
 
