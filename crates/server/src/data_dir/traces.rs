@@ -33,11 +33,12 @@ struct SightingNote {
     peer_urls: Vec<String>,
 }
 
-/// Records that the operator wants an empty cluster, whatever shows that one existed.
+/// Records that the operator wants an empty cluster, whatever shows that one existed. Returns the path of the note.
 #[cfg(feature = "binary")]
-pub(crate) fn allow_empty_cluster(data_dir: &Path) -> Result<(), DataDirError> {
+pub(crate) fn allow_empty_cluster(data_dir: &Path) -> Result<PathBuf, DataDirError> {
     let text = "`stentor init` has allowed this member to create an empty cluster.\n";
-    write_note(data_dir, AFRESH, text.as_bytes())
+    write_note(data_dir, AFRESH, text.as_bytes())?;
+    Ok(data_dir.join(MEMBER).join(AFRESH))
 }
 
 pub(crate) fn allows_empty_cluster(data_dir: &Path) -> Result<bool, DataDirError> {

@@ -18,9 +18,16 @@ pub(super) fn run(config: &Config) -> CommandResult {
         .into());
     }
 
-    traces::allow_empty_cluster(&config.data_dir)?;
+    let warning = match traces::remembered(&config.data_dir)? {
+        Some(sighting) => format!(
+            "Warning: {sighting}. If that cluster still runs, the two will both serve, and neither will stop.\n"
+        ),
+        None => String::new(),
+    };
+    let note = traces::allow_empty_cluster(&config.data_dir)?;
     Ok(format!(
-        "The member in {path} may now create an empty cluster. Do the same for the other members in \
-         --initial-cluster, and then start or restart them all.\n"
+        "{warning}The member in {path} may now create an empty cluster. Do the same for the other members in \
+         --initial-cluster, and then start or restart them all. To take this back, delete {}.\n",
+        note.display()
     ))
 }

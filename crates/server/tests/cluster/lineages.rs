@@ -112,13 +112,20 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
         refused(cluster.kv(number).range(read).await, EtcdError::NoLeader);
     }
 
-    // The original members have lost nothing, and continue if the operator chooses them.
+    // They remember that while the forced member is down.
     cluster.stop(1).await;
     for number in [2, 3] {
         cluster.stop(number).await;
         cluster.restart(number).await;
     }
     cluster.until_leader(&[2, 3]).await;
+    let read = serializable("k");
+    refused(cluster.kv(3).range(read).await, EtcdError::NoLeader);
+
+    // They have lost nothing, and continue if the operator chooses one of them.
+    cluster.stop(2).await;
+    cluster.stop(3).await;
+    cluster.restart_with(3, "--force-new-cluster").await;
     assert_eq!(cluster.get(3, "k").await.unwrap().as_deref(), Some("lost"));
 }
 

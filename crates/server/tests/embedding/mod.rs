@@ -430,6 +430,7 @@ async fn end_in_all_ways(folder: &Path) {
         .peer_listener(listener);
     let waiting = waiting
         .initial_cluster([("default", &*address), ("absent", "127.0.0.1:1")])
+        .flags(["--initial-cluster-state=new"])
         .spawn()
         .unwrap();
     until(|| waiting.node().is_some()).await;

@@ -30,8 +30,9 @@ const HELP_WITH_EVIDENCE: &str = "if --data-dir is wrong or not mounted, correct
     this member's flags, and restart it";
 
 /// Advice for a member that waits only for the others.
-const HELP_WITHOUT_EVIDENCE: &str = "a cluster is created once all members in --initial-cluster run without data. \
-    To join a running cluster, add this member there with `stentorctl member add`";
+const HELP_WITHOUT_EVIDENCE: &str = "start the other members in --initial-cluster, and delete none of their data: if a \
+    cluster has existed, they may have the only copy. To join a running cluster, add this member there with `stentorctl \
+    member add`";
 
 /// Waits until it is certain whether the cluster of a member without data exists. Returns the cluster that has admitted
 /// the member, or `None` if it is to be created. Cancel safe.

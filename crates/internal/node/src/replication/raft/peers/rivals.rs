@@ -74,9 +74,9 @@ pub(super) fn explain(
 }
 
 const HELP_WITH_EARLIER: &str = "no data was changed. To return to the earlier cluster, stop this member, move its data \
-    directory away, and start it: it then repairs itself. Keep that directory, since it has the writes that this cluster \
-    has taken. To keep this cluster instead, start one member once with --force-new-cluster. See `Two clusters` in \
-    docs/guides/recovery.md";
+    directory away, and start it while that cluster runs: it then repairs itself. Keep that directory, since it has the \
+    writes that this cluster has taken. To keep this cluster instead, start one member once with --force-new-cluster. See \
+    `Two clusters` in docs/guides/recovery.md";
 
 const HELP_WITH_FORKED: &str = "no data was changed. To join that member, stop this one, move its data directory away, \
     and add it there. To give up that member's writes instead, move its data directory away and start it, or start this \
