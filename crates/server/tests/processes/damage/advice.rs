@@ -198,7 +198,9 @@ async fn files_beside_the_member_folder_are_used_once_they_are_moved_into_it() {
     let mut server = start(&[]);
     let written = Written::to(&server).await;
     server.kill();
-    for path in named(&server.member_dir(), |name| name != "snap" && name != "wal") {
+    for path in named(&server.member_dir(), |name| {
+        !name.starts_with("snap") && name != "wal"
+    }) {
         fs::rename(&path, server.data_dir().join(path.file_name().unwrap())).unwrap();
     }
 
