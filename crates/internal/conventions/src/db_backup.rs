@@ -1,7 +1,7 @@
 //! Tells the backup that a member keeps at [`DATABASE`] from a database that somebody else has put there.
 //!
 //! Somebody who puts a file there expects it to be restored, even if it is a copy of that very backup. But the folder
-//! `member` may also be copied as a whole, with or without the times of its files. So the file [`RECORD`] has the hash
+//! `member` may also be copied as a whole, with or without the times of its files. So the file `snap.record` has the hash
 //! of the backup, and both files get the same time of modification, which the record states too. If only the backup has
 //! lost that time, it was replaced.
 
