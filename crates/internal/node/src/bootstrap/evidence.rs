@@ -1,4 +1,4 @@
-//! What shows a member without data that its cluster has existed, and how it listens for calls from that cluster.
+//! Collects evidence that the cluster of a member without data has existed, and listens for calls from that cluster.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use crate::settings::NodeSettings;
 /// first member that responds.
 const MAX_PEER_URLS: usize = 16;
 
-/// How the status of a member ends that has no data, and knows of no cluster.
+/// End of the status message that an empty member sends if it knows of no cluster.
 const IS_NEW: &str = "has no data yet";
 
-/// How the status of a member ends that has no data, but knows that its cluster has existed.
+/// End of the status message that an empty member sends if it knows that its cluster has existed.
 const HAS_LOST_DATA: &str = "has lost all its data";
 
 /// A cluster that counts a member without data among its own.
