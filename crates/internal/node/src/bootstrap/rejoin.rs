@@ -262,6 +262,7 @@ impl<'a> Rejoin<'a> {
         drop(calls);
 
         // No member admitted this one. Report the failure of the best-informed member of the right cluster.
+        let have_most_responded = responses.len() > self.urls.len() / 2;
         let newest = responses.into_iter().max_by_key(|(response, _)| {
             (
                 self.remembered.has_same_history(response),
@@ -276,6 +277,11 @@ impl<'a> Rejoin<'a> {
 
         if self.remembered.has_same_history(&newest) {
             self.learn_from(newest);
+        } else if !have_most_responded {
+            // The strangers may be the ones that are wrong, such as a single member that was restored by mistake.
+            return Err(RejoinFailure::Unavailable(
+                "only members of another cluster or lineage respond".to_owned(),
+            ));
         }
         Err(failure)
     }

@@ -15,8 +15,8 @@ use tracing::warn;
 use super::evidence::{Evidence, Founders, Sighting, no_data_message, says_lost_data};
 use super::identity::{BEFORE_FIRST, Joined, initial_membership};
 use super::join::{
-    JoinError, ask, ask_unless_etcd, check_can_join, check_version, had_data, lists_own_peer_urls,
-    recency,
+    JoinError, ask, ask_unless_etcd, check_can_join, check_version, had_data, has_own_peer_urls,
+    lists_own_peer_urls, recency,
 };
 use super::rejoin::{LOG_INTERVAL, Rejoin, RejoinError, Remembered, find_own};
 use crate::environment::Dialer;
@@ -335,6 +335,10 @@ async fn join_existing(
         return Err(JoinError::Damaged(Damage::Empty));
     }
 
+    if needs_added_voters(settings, &response) {
+        return check_can_join(settings, response).map(Ok);
+    }
+
     // This member is probably just starting late. But it may have voted and then lost its data before the
     // others recorded it as started, so it rejoins as if it had.
     let remembered = Remembered {
@@ -351,6 +355,19 @@ async fn join_existing(
             ..joined
         })),
     }
+}
+
+/// Returns whether this member was added, and the cluster has no majority until such members start. They would wait for a
+/// leader forever, so they join as with `--initial-cluster-state existing`.
+fn needs_added_voters(settings: &NodeSettings, response: &MembersResponse) -> bool {
+    let voters = response.members.iter().filter(|member| !member.is_learner);
+    // An added member has no name until it starts.
+    let unstarted = Vec::from_iter(voters.clone().filter(|voter| voter.name.is_empty()));
+
+    let is_among_them = unstarted
+        .iter()
+        .any(|voter| has_own_peer_urls(settings, voter));
+    is_among_them && 2 * unstarted.len() >= voters.count()
 }
 
 #[cfg(test)]

@@ -121,6 +121,32 @@ async fn a_member_waits_until_it_is_added() {
     }
 }
 
+/// The cluster has no leader until one of the added voters runs.
+#[tokio::test]
+async fn voters_that_were_added_together_join_without_a_leader() {
+    let flags = [QUICK[0], QUICK[1], "--strict-reconfig-check=false"];
+    let mut four = Server::new_cluster(stentor(), 4, &flags).unwrap();
+    let all = four[0].peer.as_ref().unwrap().cluster.clone();
+    let first_two = Vec::from_iter(all.split(',').take(2)).join(",");
+    for server in &mut four[..2] {
+        server.peer.as_mut().unwrap().cluster.clone_from(&first_two);
+    }
+    Server::start_all(&mut four[..2]).unwrap();
+    let written = Written::to(&four[0]).await;
+
+    let mut cluster = ClusterClient::new(connect(&four[0]));
+    for added in &four[2..] {
+        let request = MemberAddRequest {
+            peer_ur_ls: vec![added.peer.as_ref().unwrap().url.clone()],
+            is_learner: false,
+        };
+        cluster.member_add(request).await.unwrap();
+    }
+
+    Server::start_all(&mut four[2..]).unwrap();
+    written.is_served_by(&mut four[3]).await;
+}
+
 #[tokio::test]
 async fn the_snapshots_of_one_member_prevent_an_empty_cluster() {
     let mut three = unstarted(3);

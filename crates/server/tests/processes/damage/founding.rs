@@ -241,6 +241,18 @@ async fn a_cluster_that_was_created_by_mistake_stops_and_keeps_its_data() {
 }
 
 #[tokio::test]
+async fn a_damaged_member_does_not_give_up_because_of_one_stranger() {
+    let (mut three, _) = with_first_emptied().await;
+    three[0].restart().unwrap();
+
+    fs::remove_dir_all(three[1].member_dir().join("log")).unwrap();
+    three[1].spawn().unwrap();
+    three[1]
+        .wait_for_log("only members of another cluster")
+        .unwrap();
+}
+
+#[tokio::test]
 async fn a_cluster_without_a_leader_stops_no_other() {
     let (mut three, _) = with_first_emptied().await;
     three[0].restart().unwrap();
