@@ -5,7 +5,7 @@ use stentor_harness::disk::FaultyDisk;
 use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::memory;
 use stentor_mvcc::engine::{Family, Read as _};
-use stentor_raft::log::{END_MARKER, LogDisk as _};
+use stentor_raft::log::{END_MARKER, LogDisk as _, LogOptions};
 
 use crate::reached::Reached;
 
@@ -17,8 +17,10 @@ const BLOCK: u64 = 4 << 10;
 pub(crate) enum Harm {
     /// Flips a bit, mostly in the last frame of the log.
     FlipLog,
-    /// Shortens the last segment.
+    /// Shortens the last segment. If that cuts a frame for which the file was extended, it looks like a torn write.
     CutLog,
+    /// Shortens the last segment below its first length, which its first frame has recorded.
+    CutLogShort,
     /// Overwrites the end of the log with zeros.
     ZeroLog,
     /// Deletes a segment, the log's end marker, or all of them.
@@ -55,7 +57,8 @@ impl Harm {
         };
         match random.below(20) {
             0..=2 => Harm::FlipLog,
-            3..=4 => Harm::CutLog,
+            3 => Harm::CutLog,
+            4 => Harm::CutLogShort,
             5 => Harm::ZeroLog,
             6 => Harm::DeleteLog,
             7..=8 => Harm::DamageStore,
@@ -69,13 +72,16 @@ impl Harm {
 
     /// Returns whether only the log's end marker reveals this. The marker may lag after a power failure.
     pub(crate) fn needs_end_marker(self) -> bool {
-        matches!(self, Harm::ZeroLog | Harm::Older(CopiedFiles::Log))
+        matches!(
+            self,
+            Harm::CutLog | Harm::ZeroLog | Harm::Older(CopiedFiles::Log)
+        )
     }
 
     pub(crate) fn counter(self, reached: &mut Reached) -> &mut u64 {
         match self {
             Harm::FlipLog => &mut reached.logs_flipped,
-            Harm::CutLog => &mut reached.logs_cut,
+            Harm::CutLog | Harm::CutLogShort => &mut reached.logs_cut,
             Harm::ZeroLog => &mut reached.logs_zeroed,
             Harm::DeleteLog => &mut reached.logs_deleted,
             Harm::DamageStore => &mut reached.stores_damaged,
@@ -105,8 +111,11 @@ impl Harm {
                 let reach = if random.one_in(4) { end } else { end.min(40) };
                 log.flip(&segment, end - random.below(reach), 1 << random.below(8));
             }
-            Harm::CutLog => {
-                let (segment, end) = last_segment(&log);
+            Harm::CutLog | Harm::CutLogShort => {
+                let (segment, mut end) = last_segment(&log);
+                if self == Harm::CutLogShort {
+                    end = end.min(LogOptions::default().preallocation_bytes - 1);
+                }
                 let length = if random.one_in(2) {
                     end - end % BLOCK
                 } else {
