@@ -19,7 +19,7 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 use super::deferred::OperationRead;
 use super::large_delete::{DeletedKeys, LargeDelete};
 use crate::checksum::Sums;
-use crate::engine::{Batch, Family};
+use crate::engine::{Batch, BatchOp, Family};
 use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::cursor::{Field, KeyLookup, PairCursor};
 use crate::read::source::ReadSource;
@@ -357,6 +357,15 @@ impl<E: Extension> Group<'_, E> {
             "the record {key:?} belongs to the store"
         );
         self.batch.put(Family::Meta, key, value.into());
+    }
+
+    /// Like [`put_record`](Self::put_record), but the [running checksum](View::checksum) counts `summed` as the value.
+    /// Copies of a store then agree although only some of them store an optional part of the record.
+    pub fn put_record_summed_as(&mut self, key: &[u8], value: impl Into<Bytes>, summed: &[u8]) {
+        self.sum_up();
+        self.put_record(key.to_vec(), value);
+        self.sums.add_op(BatchOp::Put(Family::Meta, key, summed));
+        self.summed_ops = self.batch.ops().len();
     }
 
     /// Deletes a record of the extension, if it exists.
