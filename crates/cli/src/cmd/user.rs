@@ -1,10 +1,14 @@
+use stentor_client::raw::{Client, Error};
 use stentor_proto::authpb::UserAddOptions;
 use stentor_proto::etcdserverpb::{
-    AuthRoleGetRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
-    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+    AuthRoleGetRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
+    AuthUserRevokeRoleRequest, ResponseHeader,
 };
+use stentor_proto::grpc::MAX_RELAY_CHECK_AGE;
+use stentor_proto::introspectionpb::ReadAccessRequest;
 
-use super::{only_argument, refuse_arguments};
+use super::{UNIMPLEMENTED, only_argument, refuse_arguments};
 use crate::failure::{CliFailure, Result};
 use crate::password;
 use crate::print::{OutputFormat, show};
@@ -61,7 +65,8 @@ Examples:
     },
     /// Change the password of a user
     #[command(after_help = "\
-Clients of this user need the new password immediately.
+Clients of this user need the new password immediately. The watches, long reads and waits for locks that began with \
+an earlier password end on all members and relays, unless you pass --keep-streams.
 
 Examples:
   stentorctl user passwd billing-1
@@ -74,6 +79,9 @@ Examples:
         #[arg(long, value_name = "BOOL", default_value = "true", value_parser = crate::go::parse_bool,
             action = clap::ArgAction::Set)]
         interactive: bool,
+        /// Let the user's running watches continue, as etcdctl does. Not if the old password has leaked
+        #[arg(long)]
+        keep_streams: bool,
     },
     /// Grant a role to a user
     #[command(after_help = "Example:\n  stentorctl user grant-role billing-1 billing")]
@@ -128,18 +136,21 @@ impl UserCommand {
                 refuse_arguments(&arguments, "user list command requires no arguments")?;
                 return show(printer.users(&session.call(AuthUserListRequest {}).await?));
             }
-            UserCommand::Passwd { name, interactive } => {
+            UserCommand::Passwd {
+                name,
+                interactive,
+                keep_streams,
+            } => {
                 let name = only_argument(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
                 let request = AuthUserChangePasswordRequest {
                     name,
                     password,
+                    end_streams: !keep_streams,
                     ..Default::default()
                 };
-                (
-                    session.call(request).await?.header,
-                    "Password updated".to_owned(),
-                )
+                let header = change_password(request, session).await?;
+                (header, "Password updated".to_owned())
             }
             UserCommand::GrantRole { user_and_role } => {
                 let [user, role] = two_arguments(user_and_role, "user grant command")?;
@@ -190,6 +201,50 @@ fn add_user_request(
         options: Some(UserAddOptions { no_password }),
         ..Default::default()
     })
+}
+
+/// Changes a password. If that ends streams, returns once nothing that is written afterwards can reach them.
+async fn change_password(
+    request: AuthUserChangePasswordRequest,
+    session: &Session,
+) -> Result<Option<ResponseHeader>> {
+    let client = session.connect().await?;
+    let must_end_streams = request.end_streams && has_authentication(&client, session).await;
+    if must_end_streams && !can_end_streams(&client).await? {
+        return Err(CliFailure::unsupported(
+            "the password was not changed, because this server is etcd or an earlier Stentor, and can't end the \
+             user's running watches. Pass --keep-streams to change it anyway. If the old password has leaked, then \
+             restart all members and relays",
+        ));
+    }
+
+    let header = client.call(request).await?.header;
+    if must_end_streams {
+        // Relays learn of the change by asking, and the members don't know whether there are any.
+        tokio::time::sleep(MAX_RELAY_CHECK_AGE).await;
+    }
+    Ok(header)
+}
+
+/// Returns whether authentication is on. Otherwise no stream belongs to a user.
+async fn has_authentication(client: &Client, session: &Session) -> bool {
+    match client.call(AuthStatusRequest {}).await {
+        Ok(status) => status.enabled,
+        // etcd 3.4 lacks the method. If authentication is on, only a caller with credentials can change a password.
+        Err(_) => session.logs_in() || session.certificate().is_some(),
+    }
+}
+
+/// Returns whether the server heeds `end_streams`. Other servers would silently ignore that field.
+async fn can_end_streams(client: &Client) -> Result<bool> {
+    match client.call(ReadAccessRequest::default()).await {
+        Ok(response) => Ok(response.password_revision > 0),
+        Err(Error::Server {
+            code: UNIMPLEMENTED,
+            ..
+        }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn get(name: String, detail: bool, session: &Session) -> Result<()> {

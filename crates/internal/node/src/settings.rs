@@ -80,6 +80,8 @@ pub struct NodeSettings {
     pub records_users: bool,
     /// Takes the common name of a client's certificate for its user.
     pub certificates_name_users: bool,
+    /// Serves no client while authentication is disabled, and refuses to disable it.
+    pub requires_login: bool,
     /// Lets this member serve watches and all ranges while it is a learner.
     pub learner_serves: bool,
     /// Revisions deleted in one step of a compaction; at least 1.
@@ -265,6 +267,7 @@ mod tests {
                 history_retention: None,
                 records_users: false,
                 certificates_name_users: false,
+                requires_login: false,
                 learner_serves: false,
                 compaction_batch_limit: 1_000,
                 compaction_sleep_interval: Duration::from_millis(10),

@@ -137,8 +137,12 @@ impl Relay {
     /// Stops serving from the copy, and cancels the watchers below a revision as compacted.
     pub(crate) fn give_up_copy(&self, void_below: Revision) {
         self.void_below.get_or_init(|| void_below);
+        self.wake_streams();
+    }
+
+    /// Wakes all watch streams, so that idle ones also notice changed permissions, and a copy that was given up.
+    pub(crate) fn wake_streams(&self) {
         if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
-            // This wakes all streams, which then notice `void_below`.
             hub.permissions_changed();
         }
     }

@@ -1191,6 +1191,9 @@ pub struct AuthUserChangePasswordRequest {
     pub password: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub hashed_password: ::prost::alloc::string::String,
+    /// Stentor only; etcd ignores it. Also end the watches, long reads and waiting calls that began with an earlier password.
+    #[prost(bool, tag = "1000")]
+    pub end_streams: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuthUserGrantRoleRequest {

@@ -956,6 +956,9 @@ pub struct ReadAccessResponse {
     /// for each range; an account that doesn't exist looks like one without permissions
     #[prost(bool, repeated, tag = "3")]
     pub permitted: ::prost::alloc::vec::Vec<bool>,
+    /// auth revision after which no password was changed; 0 from a member that ignores `end_streams` in such a change
+    #[prost(uint64, tag = "4")]
+    pub password_revision: u64,
 }
 /// State of a watcher. The server knows what it has sent, but not what the client has read or applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -267,6 +267,10 @@ pub struct UserRecord {
     /// auth revision at which the user was created, which tells it from a deleted one of the same name
     #[prost(uint64, tag = "3")]
     pub created_revision: u64,
+    /// auth revision of the last change of password with `end_streams`; 0 for none. Older members drop this field, so the
+    /// running checksum leaves it out, and no entry's outcome may depend on it.
+    #[prost(uint64, tag = "4")]
+    pub streams_ended_revision: u64,
 }
 /// State of authentication.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -20,3 +20,7 @@ pub const SERVER_METADATA: &str = "stentor-server";
 /// Metadata key of a call of `Maintenance.Snapshot`, with any value. The member then sends a snapshot only once it has all
 /// writes that were acknowledged before the call. etcd ignores it.
 pub const CURRENT_METADATA: &str = "stentor-current";
+
+/// A relay's check of permissions covers the changes that it copies up to this long after the check began. What is
+/// written that long after a revocation therefore reaches no revoked watcher at any relay.
+pub const MAX_RELAY_CHECK_AGE: std::time::Duration = std::time::Duration::from_secs(3);

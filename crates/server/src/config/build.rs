@@ -149,6 +149,7 @@ fn node_settings(
 
         records_users: values.has(flags::AUDIT_LOG),
         certificates_name_users: values.bool(flags::CLIENT_CERT_AUTH),
+        requires_login: values.is_given(flags::INITIAL_ROOT_PASSWORD_FILE),
         tokens: tokens::tokens(values, warnings)?,
         bcrypt_cost: tokens::bcrypt_cost(values)?,
     })

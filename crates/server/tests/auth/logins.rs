@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use stentor_proto::EtcdError;
-use stentor_proto::authpb::Permission;
+use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
@@ -108,6 +108,7 @@ fn alice_password(password: &str, hashed: &str) -> AuthUserChangePasswordRequest
         name: "alice".to_owned(),
         password: password.to_owned(),
         hashed_password: hashed.to_owned(),
+        ..Default::default()
     }
 }
 
@@ -156,6 +157,34 @@ async fn hashed_passwords_are_used_and_missing_ones_match_nothing() {
     assert_eq!(accepted_passwords(&server, "bob").await, ["hashed"]);
     auth.user_add(new_user("carol", "")).await.unwrap();
     assert_eq!(accepted_passwords(&server, "carol").await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_password_for_a_user_without_one_is_refused() {
+    let server = start_member(&[]).await;
+    let mut auth = auth(&server, &log_in(server.channel(), "root").await);
+    let bob = AuthUserAddRequest {
+        options: Some(UserAddOptions { no_password: true }),
+        ..new_user("bob", "")
+    };
+    auth.user_add(bob).await.unwrap();
+
+    let bobs_password = |password, hashed| AuthUserChangePasswordRequest {
+        name: "bob".to_owned(),
+        ..alice_password(password, hashed)
+    };
+    for change in [bobs_password("plain", ""), bobs_password("", HASHED)] {
+        let refusal = auth.user_change_password(change).await.unwrap_err();
+        assert!(
+            refusal.message().contains("created without a password"),
+            "{refusal}"
+        );
+    }
+
+    // Tools that manage accounts may send an empty password, which asks for nothing.
+    auth.user_change_password(bobs_password("", ""))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]

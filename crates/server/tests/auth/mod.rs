@@ -61,6 +61,18 @@ pub(crate) async fn set_password(channel: Channel, root: &Token, name: &str, pas
     auth.user_change_password(change).await.unwrap();
 }
 
+/// Sets the password of `alice` again, and ends her streams, as `stentorctl user passwd` does.
+pub(crate) async fn end_streams_of_alice(channel: Channel, root: &Token) {
+    let change = AuthUserChangePasswordRequest {
+        name: "alice".to_owned(),
+        password: "alice's".to_owned(),
+        end_streams: true,
+        ..Default::default()
+    };
+    let mut auth = AuthClient::with_interceptor(channel, root.clone());
+    auth.user_change_password(change).await.unwrap();
+}
+
 /// Deletes `alice`, and creates another user with the same name, password and role.
 pub(crate) async fn replace_alice(channel: Channel, root: &Token) {
     let mut auth = AuthClient::with_interceptor(channel, root.clone());

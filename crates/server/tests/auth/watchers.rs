@@ -10,8 +10,8 @@ use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::{Token, auth, kv, log_in, revoke, set_password, start_member};
-use crate::harness::{TestMember, delete, get, put, refused, until};
+use super::{Token, auth, end_streams_of_alice, kv, log_in, revoke, set_password, start_member};
+use crate::harness::{TIMEOUT, TestMember, delete, get, put, refused, until};
 use crate::watch::client::{Watching, key, metric};
 
 /// Returns a member, and the tokens of `root` and `alice`.
@@ -118,6 +118,55 @@ async fn a_caller_that_waits_for_a_lock_outlives_its_password() {
             .unwrap();
     });
     assert_ne!(acquired.unwrap().into_inner().key, key);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_ends_streams_ends_only_the_earlier_ones_of_its_user() {
+    let (server, root, alice) = start().await;
+    let mut leaked = Watching::open_as(server.channel(), &alice).await;
+    leaked.watch(key("a")).await;
+    let mut of_root = Watching::open_as(server.channel(), &root).await;
+    of_root.watch(key("a")).await;
+
+    end_streams_of_alice(server.channel(), &root).await;
+    let alice = log_in(server.channel(), "alice").await;
+    let mut later = Watching::open_as(server.channel(), &alice).await;
+    later.watch(key("a")).await;
+    set_password(server.channel(), &root, "alice", "new").await;
+
+    kv(&server, &root).put(put("a", "secret")).await.unwrap();
+    leaked.next().await.unwrap_err();
+    for watching in [&mut of_root, &mut later] {
+        assert_eq!(watching.events(1).await, [(0, 2)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_ends_streams_ends_observers_and_waits_for_locks() {
+    let (server, root, alice) = start().await;
+    let lock = LockRequest {
+        name: "a".into(),
+        lease: 0,
+    };
+    let mut holder = LockClient::with_interceptor(server.channel(), root.clone());
+    holder.lock(lock.clone()).await.unwrap();
+
+    let mut elections = ElectionClient::with_interceptor(server.channel(), alice.clone());
+    let observing = elections.observe(LeaderRequest { name: "a".into() }).await;
+    let mut leaders = observing.unwrap().into_inner();
+    leaders.message().await.unwrap();
+
+    let mut waiter = LockClient::with_interceptor(server.channel(), alice);
+    let ending = async {
+        tokio::join!(waiter.lock(lock), leaders.message(), async {
+            until(|| metric(&server, "etcd_debugging_mvcc_watcher_total") >= 3).await;
+            end_streams_of_alice(server.channel(), &root).await;
+        })
+    };
+    let (locked, observed, ()) = tokio::time::timeout(TIMEOUT, ending).await.unwrap();
+    for ended in [locked.unwrap_err(), observed.unwrap_err()] {
+        assert_eq!(ended.message(), EtcdError::InvalidAuthToken.text());
+    }
 }
 
 /// Asks whether the current user of this name may read some keys.

@@ -16,7 +16,7 @@ use stentor_proto::introspectionpb::clients_request::Order;
 
 use super::{CLUSTER, Pair, RELAY, member};
 use crate::auth::long_reads::{LongReads, fill};
-use crate::auth::{replace_alice, revoke, set_password};
+use crate::auth::{end_streams_of_alice, replace_alice, revoke, set_password};
 use crate::clients::clients;
 use crate::harness::auth::{Token, log_in, set_up};
 use crate::harness::{TestMember, compact_at, get, put, refused, revision, serializable};
@@ -450,6 +450,28 @@ async fn watchers_on_both_levels_outlive_their_password_but_not_their_permission
     for watching in &mut streams {
         assert_eq!(watching.events(1).await, [(1, 4)]);
         assert!(watching.seen(0).cancel.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_ends_streams_ends_idle_ones_on_both_levels() {
+    let first = pair().await;
+    let root = log_in(first.source.channel(), "root").await;
+    let second = Pair::relay(first.relay, |client| client.credentials("root", "root's")).await;
+    let mut streams = [
+        watch_as_alice(&second.source).await,
+        watch_as_alice(&second.relay).await,
+    ];
+    for watching in &mut streams {
+        watching.watch(key("a")).await;
+    }
+    permissions_are_checked().await;
+
+    // A later change that keeps streams must not hide the first one.
+    end_streams_of_alice(first.source.channel(), &root).await;
+    set_password(first.source.channel(), &root, "alice", "new").await;
+    for watching in &mut streams {
+        watching.next().await.unwrap_err();
     }
 }
 

@@ -8,7 +8,7 @@
 //!
 //! Every read and every new watcher is checked by a call that begins after its arrival. Earlier results are reused in
 //! two cases only: for running watches, and for callers without a token while a source without authentication doesn't
-//! respond. In both cases, they cover only the changes that were copied within [`MAX_CHECK_AGE`] of the last check.
+//! respond. In both cases, they cover only the changes that were copied within [`MAX_RELAY_CHECK_AGE`] of the last check.
 //!
 //! A running watcher may outlive its token. So the relay learns the token's account when the watcher begins, and later
 //! asks about that account with its own credentials. etcd has no such call.
@@ -29,6 +29,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
+use stentor_proto::grpc::MAX_RELAY_CHECK_AGE;
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{Account, ReadAccessRequest, read_access_request};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
@@ -45,10 +46,7 @@ use crate::relay::Relay;
 
 /// Time between two checks whether authentication was enabled, or permissions were changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A permission check covers the changes that are copied up to this long after it began.
-const MAX_CHECK_AGE: Duration = Duration::from_secs(3);
-const _: () = assert!(CHECK_INTERVAL.as_millis() < MAX_CHECK_AGE.as_millis());
+const _: () = assert!(CHECK_INTERVAL.as_millis() < MAX_RELAY_CHECK_AGE.as_millis());
 
 /// Maximum time for which a caller without a token waits for a source that has required no authentication so far.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -113,6 +111,8 @@ struct SharedCall {
 struct AuthStatusPolls {
     /// Revision of the users and roles in the last status.
     revision: Option<u64>,
+    /// Revision after which no password was changed, as the source last reported it.
+    password_revision: u64,
     /// When the source last refused to report its status.
     refused_at: Option<Instant>,
 }
@@ -131,10 +131,10 @@ struct KnownAuthState {
 }
 
 impl KnownAuthState {
-    /// Returns whether the last check covers every change in the copy; see [`MAX_CHECK_AGE`].
+    /// Returns whether the last check covers every change in the copy; see [`MAX_RELAY_CHECK_AGE`].
     fn covers_copy(&self) -> bool {
         self.checked_at
-            .is_some_and(|checked_at| self.copied_at < checked_at + MAX_CHECK_AGE)
+            .is_some_and(|checked_at| self.copied_at < checked_at + MAX_RELAY_CHECK_AGE)
     }
 }
 
@@ -377,6 +377,9 @@ impl Permissions {
             Ok(status) => {
                 polls.revision = Some(status.revision);
                 self.record_change();
+                if self.may_have_new_password(polls).await {
+                    self.relay.wake_streams();
+                }
             }
             Err(error) => match error.kind() {
                 ErrorKind::Unavailable | ErrorKind::DeadlineExceeded => return false,
@@ -396,6 +399,25 @@ impl Permissions {
             },
         }
         true
+    }
+
+    /// Returns whether a password may have changed at a Stentor source since the last call.
+    ///
+    /// Idle streams are checked only after such a change, which may have ended them. Other changes are too frequent for
+    /// that, since each stream has to ask the source.
+    async fn may_have_new_password(&self, polls: &mut AuthStatusPolls) -> bool {
+        let client = self.relay.source().client();
+        let asking = client.raw_read(ReadAccessRequest::default());
+
+        match timeout(CONNECT_TIMEOUT, asking).await {
+            Ok(Ok(response)) => {
+                let is_new = response.password_revision > polls.password_revision;
+                polls.password_revision = response.password_revision;
+                is_new
+            }
+            Ok(Err(error)) => error.kind() != ErrorKind::Unsupported,
+            Err(_) => true,
+        }
     }
 
     /// Learns the account of a caller while its token is valid, unless that was done before. Cancel safe.
@@ -481,8 +503,8 @@ impl Permissions {
             }
         }
 
-        // If all ranges are refused, the user may have been deleted and created again. Return `None`, so that the
-        // client logs in and resumes.
+        // If all ranges are refused, a new password may have ended the user's streams, or the user may have been deleted
+        // and created again. Return `None`, so that the client logs in and resumes.
         (refused.len() < ranges.len()).then_some(refused)
     }
 

@@ -16,7 +16,7 @@ pub enum Caller {
     /// A client that has identified itself as a user.
     User(UserIdentity),
     /// A client whose token was accepted when its watcher or waiting call began. It has its user's current permissions
-    /// until the user is deleted, even if the token expires or becomes invalid.
+    /// until the user is deleted or a change of password ends its streams, even if the token expires or becomes invalid.
     Admitted {
         /// Name of the user.
         name: Arc<str>,

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use prost::Message as _;
 use stentor_mvcc::Error;
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::Permission;
@@ -74,7 +75,7 @@ fn write_records(group: &mut ApplyGroup<'_>, users: &[String], roles: &[String])
 
     for name in users {
         match auth.users.get(name) {
-            Some(user) => group.put_record(user_key(name), user_record(name, user)),
+            Some(user) => write_user(group, name, user),
             None => group.delete_record(user_key(name)),
         }
     }
@@ -87,6 +88,15 @@ fn write_records(group: &mut ApplyGroup<'_>, users: &[String], roles: &[String])
     }
 
     group.put_record(STATE_KEY, auth.state_record());
+}
+
+/// Stores a user. The running checksum leaves out when its streams were ended, since older members don't store that.
+fn write_user(group: &mut ApplyGroup<'_>, name: &str, user: &User) {
+    let mut record = user_record(name, user);
+    let stored = record.encode_to_vec();
+
+    record.streams_ended_revision = 0;
+    group.put_record_summed_as(&user_key(name), stored, &record.encode_to_vec());
 }
 
 impl Auth {
@@ -188,6 +198,7 @@ impl Auth {
             roles: Vec::new(),
             created_revision: revision,
             credentials_revision: revision,
+            streams_ended_revision: 0,
             access_revision: revision,
             permissions: OnceLock::new(),
         };
@@ -213,6 +224,12 @@ impl Auth {
             *hash = PasswordHash::of(&request.hashed_password);
         }
         user.credentials_revision = revision;
+        if request.end_streams {
+            user.streams_ended_revision = revision;
+            user.access_revision = revision;
+        }
+
+        self.password_revision = revision;
         Ok(AuthUpdate::user(&request.name))
     }
 

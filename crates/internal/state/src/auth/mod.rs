@@ -45,6 +45,8 @@ pub struct Auth {
     revision: u64,
     /// Revision at which authentication was last enabled.
     enabled_at: u64,
+    /// Revision after which no password was changed.
+    password_revision: u64,
     /// Looked up several times for each request, and rarely listed.
     users: HashTrieMapSync<String, Arc<User>>,
     roles: RedBlackTreeMapSync<String, Arc<Role>>,
@@ -57,6 +59,7 @@ impl Default for Auth {
             is_enabled: false,
             revision: 1,
             enabled_at: 0,
+            password_revision: 1,
             users: Default::default(),
             roles: Default::default(),
         }
@@ -73,7 +76,9 @@ pub struct User {
     /// Revision at which the user was created.
     created_revision: u64,
     credentials_revision: u64,
-    /// Revision at which the permissions last changed.
+    /// Revision of the last change of password that has ended the user's streams, or 0.
+    streams_ended_revision: u64,
+    /// Revision at which the permissions last changed, or streams were ended.
     access_revision: u64,
     /// The permissions of all roles together, computed when they are first needed. `None` with the role `root`.
     permissions: OnceLock<Option<Permissions>>,
@@ -106,6 +111,11 @@ impl User {
         self.roles.iter().any(|role| role == name)
     }
 
+    /// Returns whether a stream that was admitted at this auth revision belongs to this user, and may continue.
+    fn keeps_streams_from(&self, auth_revision: u64) -> bool {
+        self.created_revision.max(self.streams_ended_revision) <= auth_revision
+    }
+
     /// Returns the bcrypt hash of the password. `None` if the user can't log in with a password.
     pub fn password_hash(&self) -> Option<&[u8]> {
         self.password_hash.as_ref().map(|hash| &hash.0[..])
@@ -132,6 +142,11 @@ impl Auth {
     /// Returns the auth revision: a number that grows with each change of users and roles.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns an auth revision after which no password was changed. It is at least 1.
+    pub fn password_revision(&self) -> u64 {
+        self.password_revision
     }
 
     /// Returns a user.
@@ -207,7 +222,7 @@ impl Auth {
                 name,
                 auth_revision,
             } => match self.user(name) {
-                Some(user) if user.created_revision <= *auth_revision => user,
+                Some(user) if user.keeps_streams_from(*auth_revision) => user,
                 _ => return Err(EtcdError::InvalidAuthToken),
             },
         };
@@ -264,7 +279,7 @@ impl Auth {
         let users = self
             .users
             .iter()
-            .map(|(name, user)| (user_key(name), user_record(name, user)));
+            .map(|(name, user)| (user_key(name), user_record(name, user).encode_to_vec()));
         let roles = self
             .roles
             .iter()
@@ -285,6 +300,7 @@ impl Auth {
             is_enabled: enabled,
             revision,
             enabled_at: enabled_at_revision,
+            password_revision: revision.max(1),
             ..Auth::default()
         }
     }
@@ -300,6 +316,7 @@ impl Auth {
             roles: user.roles,
             created_revision: record.created_revision,
             credentials_revision: record.credentials_revision,
+            streams_ended_revision: record.streams_ended_revision,
             // The exact value doesn't matter: it is only used to detect changes while this process runs.
             access_revision: self.revision,
             permissions: OnceLock::new(),
@@ -334,7 +351,7 @@ fn role_key(name: &str) -> Vec<u8> {
     [ROLE_PREFIX, name.as_bytes()].concat()
 }
 
-fn user_record(name: &str, user: &User) -> Vec<u8> {
+fn user_record(name: &str, user: &User) -> UserRecord {
     let no_password = user.password_hash.is_none();
     let password = match &user.password_hash {
         Some(hash) => hash.0.clone(),
@@ -351,8 +368,8 @@ fn user_record(name: &str, user: &User) -> Vec<u8> {
         user: Some(record),
         credentials_revision: user.credentials_revision,
         created_revision: user.created_revision,
+        streams_ended_revision: user.streams_ended_revision,
     }
-    .encode_to_vec()
 }
 
 fn role_record(name: &str, role: &Role) -> Vec<u8> {

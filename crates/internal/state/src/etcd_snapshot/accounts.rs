@@ -54,6 +54,7 @@ impl<F: Read + Seek> Database<F> {
                 user: Some(decode_user(&name, user, warnings)?),
                 credentials_revision: revision,
                 created_revision: revision,
+                streams_ended_revision: 0,
             });
         }
         for (name, role) in roles {

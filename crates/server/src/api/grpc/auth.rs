@@ -27,6 +27,14 @@ use tonic::{Request, Response, Status};
 
 use super::call::{Reply, caller, split};
 
+/// Refusal of `AuthDisable` by a member that wouldn't start again afterwards.
+const LOGIN_REQUIRED: &str = "stentor: authentication can't be disabled, because this member has \
+     --initial-root-password-file: first restart all members without that setting";
+
+/// Refusal of a password for a user that was created without one.
+const NO_PASSWORD: &str = "stentor: this user was created without a password, and can't get one: create a user with \
+     a password, and grant it the same roles";
+
 /// gRPC service `Auth`.
 pub(crate) struct AuthService {
     pub(crate) local: Arc<LocalState>,
@@ -45,6 +53,17 @@ impl AuthService {
         let revision = self.accounts.change(&caller, change(message)).await?;
         Ok(Some(self.local.header(revision)))
     }
+
+    /// Refuses a user that was created without a password. etcd reports success for such a user, and sets none.
+    async fn ensure_takes_password(&self, name: &str) -> Result<(), Status> {
+        let view = self.reads.read(Consistency::Linearizable).await?;
+        match view.auth().user(name) {
+            Some(user) if user.password_hash().is_none() => {
+                Err(Status::failed_precondition(NO_PASSWORD))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -59,6 +78,10 @@ impl Auth for AuthService {
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Reply<AuthDisableResponse> {
+        if self.local.settings.requires_login {
+            return Err(Status::failed_precondition(LOGIN_REQUIRED));
+        }
+
         Ok(Response::new(AuthDisableResponse {
             header: self.change(request, Change::Disable).await?,
         }))
@@ -150,6 +173,9 @@ impl Auth for AuthService {
         let user = request.get_mut();
         let password = take(&mut user.password);
         let hashed = take(&mut user.hashed_password);
+        if !password.is_empty() || !hashed.is_empty() {
+            self.ensure_takes_password(&user.name).await?;
+        }
         user.hashed_password = self.accounts.hash_password(password, hashed).await?;
 
         Ok(Response::new(AuthUserChangePasswordResponse {

@@ -152,6 +152,13 @@ impl Accounts {
         self.users.get(user)?.password.as_deref()
     }
 
+    /// Returns whether a user exists, and was created without a password.
+    pub(crate) fn lacks_password(&self, user: &str) -> bool {
+        self.users
+            .get(user)
+            .is_some_and(|user| user.password.is_none())
+    }
+
     /// Returns the number of logins so far.
     pub(crate) fn logins(&self) -> usize {
         self.logins.len()

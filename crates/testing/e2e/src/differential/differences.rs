@@ -463,6 +463,14 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         }),
     },
     KnownDifference {
+        id: "password-for-user-without",
+        between: Between::EtcdAndStentor,
+        what: "If a user was created without a password, etcd reports success for a new password, and doesn't set it. \
+               Stentor refuses the request.",
+        reason: "Success must mean that the password works.",
+        pattern: Pattern::NotReached,
+    },
+    KnownDifference {
         id: "watch-survives",
         between: Between::EtcdAndStentor,
         what: "etcd cancels every watch that starts below the compacted revision. Stentor accepts it if it still has \

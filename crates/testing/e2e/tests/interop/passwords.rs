@@ -23,13 +23,19 @@ fn add_user(server: &Server, name: &str, password: &str) -> Result<()> {
     Ok(())
 }
 
-fn set_password(server: &Server, name: &str, password: &str) {
+/// Runs `user passwd`, and returns its exit code and its errors.
+fn try_set_password(server: &Server, arguments: &[&str], password: &str) -> (i32, String) {
     let admin = tool(programs::stentorctl(), server, "admin:old");
     let done = admin.run_with(
-        &["user", "passwd", name, "--interactive=false"],
+        &[&["user", "passwd", "--interactive=false"], arguments].concat(),
         &format!("{password}\n"),
     );
-    assert_eq!(done.code, 0, "{done:?}");
+    (done.code, done.err)
+}
+
+fn set_password(server: &Server, arguments: &[&str], password: &str) {
+    let (code, errors) = try_set_password(server, arguments, password);
+    assert_eq!(code, 0, "{errors}");
 }
 
 /// Starts a server with the key `k`, and users whose password is `old`.
@@ -84,32 +90,24 @@ fn ensure_locked_out(server: &Server, watches: Vec<Running>) -> Result<()> {
 }
 
 #[test]
-fn watches_outlive_a_leaked_password_until_their_user_is_deleted_or_their_server_restarts()
--> Result<()> {
-    let mut member = start(programs::stentor())?;
-    let mut relay = start_relay(&member)?;
+fn a_new_password_ends_watches_on_members_and_relays_unless_they_are_kept() -> Result<()> {
+    let member = start(programs::stentor())?;
+    let relay = start_relay(&member)?;
     let mut of_app = watch(&member, "app:old");
     of_app.extend(watch(&relay, "app:old"));
     let mut of_root = watch(&member, "root:old");
     of_root.extend(watch(&relay, "root:old"));
 
-    // Changes go through the relay, so that it knows of them at once.
-    for password in ["old", "new"] {
-        set_password(&relay, "app", password);
-        set_password(&relay, "root", password);
-        administer(&member, &["put", "k", password])?;
-        assert_receive(&mut of_app, password);
-        assert_receive(&mut of_root, password);
-    }
+    // This change goes through the relay, so that it knows of it at once.
+    set_password(&relay, &["app", "--keep-streams"], "new");
+    administer(&member, &["put", "k", "kept"])?;
+    assert_receive(&mut of_app, "kept");
+    assert_receive(&mut of_root, "kept");
 
-    administer(&relay, &["user", "delete", "app"])?;
-    add_user(&relay, "app", "new")?;
-    ensure_locked_out(&member, of_app)?;
-    assert_receive(&mut of_root, "secret");
-
-    member.restart()?;
-    relay.restart()?;
-    ensure_locked_out(&member, of_root)
+    set_password(&member, &["root"], "new");
+    ensure_locked_out(&member, of_root)?;
+    assert_receive(&mut of_app, "secret");
+    Ok(())
 }
 
 /// etcd refuses the token of a deleted user in the same words, so the relay must assume the worst.
@@ -123,7 +121,12 @@ fn a_new_password_ends_watches_at_a_relay_of_etcd_but_not_at_etcd() -> Result<()
     let mut direct = watch(&source, "app:old");
     let relayed = watch(&relay, "app:old");
 
-    set_password(&relay, "app", "new");
+    // etcd can't end its own watches, so the command changes nothing unless it may keep them.
+    let (code, errors) = try_set_password(&relay, &["app"], "new");
+    ensure!(code != 0 && errors.contains("--keep-streams"), "{errors}");
+    tool(programs::stentorctl(), &source, "app:old").run(&["get", "k"])?;
+
+    set_password(&relay, &["app", "--keep-streams"], "new");
     ensure_locked_out(&source, relayed)?;
     assert_receive(&mut direct, "secret");
     Ok(())

@@ -18,6 +18,7 @@ use stentor_proto::storagepb::{AuthChange, LogEntry, Login, auth_change::Change,
 use stentor_state::auth::{AccessRequest, UserIdentity};
 use stentor_state::{Caller, StateStore};
 
+use crate::snapshots::snapshot;
 use crate::{open, read_all, restored};
 
 pub(crate) fn add_user(name: &str) -> Change {
@@ -352,6 +353,53 @@ fn tokens_end_with_their_credentials_and_not_with_other_changes() {
     assert_eq!(login(issued_at), Err(EtcdError::AuthNotEnabled));
     change(&store, enable()).unwrap();
     assert!(!is_current(issued_at) && is_current(store.view().auth().revision()));
+}
+
+/// Changes the password of `alice`, and returns the caller of a stream that she had opened before.
+fn change_password(store: &StateStore, end_streams: bool) -> Caller {
+    let caller = Caller::Admitted {
+        name: "alice".into(),
+        auth_revision: store.view().auth().revision(),
+    };
+    let request = AuthUserChangePasswordRequest {
+        name: "alice".to_owned(),
+        hashed_password: "another hash".to_owned(),
+        end_streams,
+        ..Default::default()
+    };
+    change(store, Change::UserChangePassword(request)).unwrap();
+    caller
+}
+
+/// Older members ignore `end_streams`, and must not seem to have other data.
+#[test]
+fn ending_streams_gives_the_same_checksum_as_keeping_them() {
+    let [kept, ended] = [false, true].map(|end_streams| {
+        let store = store_on(&Disk::new());
+        let before = store.view().checksum();
+        change_password(&store, end_streams);
+        change(&store, grant_role("alice", "root")).unwrap();
+
+        assert_ne!(store.view().checksum(), before);
+        store.view().checksum()
+    });
+    assert_eq!(kept, ended);
+}
+
+#[test]
+fn a_store_remembers_which_streams_were_ended() {
+    let disk = Disk::new();
+    let store = store_on(&disk);
+    let ended = change_password(&store, true);
+    let kept = change_password(&store, false);
+
+    let received = restored(&snapshot(&store));
+    drop(store);
+    for store in [open(&disk), received] {
+        let check = |stream| store.view().authorize(stream, &AccessRequest::Any);
+        assert_eq!(check(&ended), Err(EtcdError::InvalidAuthToken));
+        assert_eq!(check(&kept), Ok(()));
+    }
 }
 
 #[test]

@@ -47,5 +47,6 @@ pub(super) fn check(
         header: None,
         caller: caller_account,
         permitted,
+        password_revision: view.auth().password_revision(),
     })
 }

@@ -127,11 +127,7 @@ impl Generator {
             28..31 => AuthRequest::UserGet(AuthUserGetRequest { name: self.user() }),
             31..34 => AuthRequest::UserList,
             34..37 => AuthRequest::UserDelete(AuthUserDeleteRequest { name: self.user() }),
-            37..40 => AuthRequest::UserChangePassword(AuthUserChangePasswordRequest {
-                name: self.user(),
-                password: self.password(),
-                ..Default::default()
-            }),
+            37..40 => AuthRequest::UserChangePassword(self.new_password()),
             40..54 => AuthRequest::UserGrantRole(AuthUserGrantRoleRequest {
                 user: self.user(),
                 role: self.role(),
@@ -226,6 +222,21 @@ impl Generator {
     fn one_of(&mut self, names: Vec<String>) -> String {
         let at = self.rng.random_range(0..names.len().max(1));
         names.into_iter().nth(at).unwrap_or_default()
+    }
+
+    fn new_password(&mut self) -> AuthUserChangePasswordRequest {
+        let name = self.user();
+        let mut password = self.password();
+        // See the known difference `password-for-user-without`.
+        if self.world.accounts.lacks_password(&name) {
+            password.clear();
+        }
+
+        AuthUserChangePasswordRequest {
+            name,
+            password,
+            ..Default::default()
+        }
     }
 
     fn password(&mut self) -> String {
