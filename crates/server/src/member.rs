@@ -297,12 +297,16 @@ impl Member {
         http::router(self.probe.clone(), self.metrics.clone(), gateway)
     }
 
-    /// Awaits the steps of a start. Until they are done, readiness checks fail at once, and say what the member waits for.
-    pub(crate) async fn while_starting<T>(&self, steps: impl Future<Output = T>) -> T {
+    /// Awaits the steps of a start. Until they have succeeded, readiness checks fail at once, and say what the member
+    /// waits for.
+    pub(crate) async fn while_starting<E>(
+        &self,
+        steps: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
         self.probe.is_starting.store(true, Ordering::Relaxed);
-        let result = steps.await;
+        steps.await?;
         self.probe.is_starting.store(false, Ordering::Relaxed);
-        result
+        Ok(())
     }
 
     /// Makes gRPC health checks report that clients are served, and lets the backup at `member/snap/db` begin.
@@ -412,7 +416,11 @@ impl TaskSpawner<'_> {
         }
 
         if let Some(scheduler) = Scheduler::new(node, self.config, &self.metrics.snapshots) {
-            self.spawn_until_stop(Workers::Tasks, "snapshots", scheduler.run().boxed())?;
+            self.spawn_until_stop(
+                Workers::Tasks,
+                "snapshots",
+                scheduler.run(serving.clone()).boxed(),
+            )?;
         }
         if let Some(backup) = DbBackup::new(node, self.config, &self.metrics.snapshots) {
             let running = backup.run(serving.clone(), self.stop.clone());

@@ -59,8 +59,9 @@ tls:
   secret: ""
 
 auth:
-  # A new cluster begins with this password for the user root, and with authentication on. A cluster that has accounts or
-  # data keeps them as they are. The chart also logs in with it to add members, so keep the secret up to date.
+  # With this, the members serve nobody without a login. A cluster without keys or accounts gets this password for the user
+  # root. In any other cluster, TURN AUTHENTICATION ON FIRST, or the members don't start: see "Passwords" in the guide.
+  # The chart also logs in with the password to add members, so keep the secret up to date.
   rootPassword:
     secret: ""
     key: password

@@ -37,6 +37,10 @@ const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
 /// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 
+/// Message of a member that [lacks authentication](LocalState::lacks_authentication).
+const AUTHENTICATION_OFF: &str = "stentor: this member serves nobody without a login, but authentication was \
+     disabled through another member: enable it there, or restart this member without --initial-root-password-file";
+
 /// Memory in bytes for a compare or an operation of a transaction, with its part of the response apart from the pairs.
 const OPERATION_BYTES: usize = 1 << 10;
 
@@ -178,6 +182,9 @@ impl CallGate {
 
         let view = self.local.view();
         if !view.auth().is_enabled() {
+            if self.local.settings.requires_login {
+                return Err(Status::unavailable(AUTHENTICATION_OFF).into());
+            }
             return Ok(None);
         }
 

@@ -52,6 +52,7 @@ impl Error {
             ServerFailure::Config(_)
             | ServerFailure::Tls(_)
             | ServerFailure::Source(_)
+            | ServerFailure::AuthenticationOff
             | ServerFailure::IsCopy => ErrorKind::Settings,
             ServerFailure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 ErrorKind::InUse
@@ -123,6 +124,14 @@ pub(crate) enum ServerFailure {
     Source(stentor_client::Error),
     #[error(transparent)]
     Copy(#[from] CopyError),
+    /// A root password is configured, but can't be applied.
+    #[error(
+        "--initial-root-password-file is set, but authentication is off, and the password is only applied to a store \
+         without keys or accounts. To turn authentication on, run `stentorctl user add root` and `stentorctl auth \
+         enable` at a member that runs without that setting, and then start this member again. To serve without a \
+         login, remove the setting. See `Requiring a login` in docs/guides/authentication.md"
+    )]
+    AuthenticationOff,
     /// The store is the copy of another cluster.
     #[error(
         "the data directory contains a copy of another cluster, which only `stentor relay` can use"

@@ -1,20 +1,20 @@
-//! Turns authentication on in a new cluster, before the member serves clients: `--initial-root-password-file`.
+//! Makes sure that authentication is on before the member serves clients: `--initial-root-password-file`.
 //!
-//! That takes four changes, and each member proposes the one that its store lacks. No member with the flag serves before
-//! the last of them, so a crash in between leaves no gap, and the members need no coordinator.
+//! Turning it on takes four changes, and each member proposes the one that its store lacks. No member with the flag
+//! serves before the last of them, so a crash in between leaves no gap, and the members need no coordinator.
 
 use std::time::Duration;
 
 use stentor_node::{Node, ProposeError};
-use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
 use stentor_proto::storagepb::auth_change::Change;
-use stentor_state::{Auth, Caller, StateView};
+use stentor_state::{Auth, Caller};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::ServerFailure;
 use crate::config::RootPassword;
 
 /// Name of the user, and of the role.
@@ -32,61 +32,68 @@ enum SetupStep {
     Enable,
 }
 
-/// Returns once authentication is on, or at once if the cluster isn't new. The member must have caught up. Cancel safe.
-pub(super) async fn apply(node: &Node, password: &RootPassword) {
-    while let Some(step) = missing_step(node) {
-        match take_step(node, step, password).await {
+/// Returns once authentication is on. The member must have caught up. Cancel safe.
+///
+/// # Errors
+/// Fails if authentication is off in a store with keys or accounts. Turning it on there could lock out running programs,
+/// or let in users that the operator doesn't know of.
+pub(super) async fn apply(node: &Node, password: &RootPassword) -> Result<(), ServerFailure> {
+    loop {
+        let view = node.view();
+        let (auth, has_keys) = (view.auth().clone(), view.keys() > 0);
+        drop(view);
+        if auth.is_enabled() {
+            return Ok(());
+        }
+
+        let step = missing_step(&auth);
+        let outcome = match has_only_root(node, &auth, password).await {
+            Ok(true) if !has_keys => take_step(node, step, password).await,
+            Ok(_) => return Err(ServerFailure::AuthenticationOff),
+            Err(error) => Err(error),
+        };
+
+        match outcome {
             Ok(()) if step == SetupStep::Enable => {
-                info!("the new cluster has the user root, and authentication is on");
+                info!("the cluster has the user root, and authentication is on");
             }
             Ok(()) => {}
             // Another member was faster.
-            Err(_) if missing_step(node) != Some(step) => {}
+            Err(_) if missing_step(node.view().auth()) != step => {}
             Err(error) => {
                 warn!(%error, "can't turn authentication on yet: retrying before serving clients");
                 sleep(RETRY_DELAY).await;
             }
         }
     }
+}
 
-    if !node.accounts.is_enabled() {
-        warn!(
-            help = "to require a login, see docs/guides/authentication.md",
-            "authentication is OFF: --initial-root-password-file applies only to a new cluster, and this one was \
-             imported, restored or used before"
-        );
+/// Returns whether there are no accounts but those that the steps create.
+async fn has_only_root(
+    node: &Node,
+    auth: &Auth,
+    password: &RootPassword,
+) -> Result<bool, ProposeError> {
+    let users = auth.user_names();
+    let has_others = users
+        .iter()
+        .chain(auth.role_names())
+        .any(|name| name != ROOT);
+
+    match auth.user(ROOT) {
+        _ if has_others => Ok(false),
+        Some(root) => node.accounts.has_password(root, password.0.clone()).await,
+        None => Ok(true),
     }
 }
 
-fn missing_step(node: &Node) -> Option<SetupStep> {
-    let view = node.view();
-    if has_past(&view) {
-        return None;
-    }
-    step_after(view.auth())
-}
-
-/// Returns whether the cluster has had keys, or has taken over the state of another one.
-fn has_past(view: &StateView) -> bool {
-    view.revision() > Revision::FIRST
-        || view.lineage().restore_id != 0
-        || view.predecessor().is_some()
-}
-
-/// Returns the next step, unless the accounts have seen any other change than the earlier steps. Every change but
-/// enabling raises their revision by one, so the revision shows whether there was another.
-fn step_after(auth: &Auth) -> Option<SetupStep> {
-    let user = auth.user(ROOT);
-    let has_role = auth.permissions_of_role(ROOT).is_some();
-    let is_granted = user.is_some_and(|user| !user.roles().is_empty());
-
-    match auth.revision() {
-        _ if auth.is_enabled() => None,
-        1 => Some(SetupStep::AddUser),
-        2 if user.is_some() => Some(SetupStep::AddRole),
-        3 if user.is_some() && has_role => Some(SetupStep::GrantRole),
-        4 if has_role && is_granted => Some(SetupStep::Enable),
-        _ => None,
+/// Returns the first step that the accounts lack.
+fn missing_step(auth: &Auth) -> SetupStep {
+    match auth.user(ROOT) {
+        None => SetupStep::AddUser,
+        Some(_) if auth.permissions_of_role(ROOT).is_none() => SetupStep::AddRole,
+        Some(root) if root.roles().is_empty() => SetupStep::GrantRole,
+        Some(_) => SetupStep::Enable,
     }
 }
 

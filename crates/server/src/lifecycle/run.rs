@@ -87,8 +87,7 @@ async fn serve(
             run.serve_metrics(metrics_only)?;
             run.serve_peers(peers).await?;
             run.catch_up().await?;
-            run.apply_root_password().await;
-            Ok::<_, ServerFailure>(())
+            run.apply_root_password().await
         };
         member.while_starting(joining).await?;
         run.finish_start().await?;
@@ -200,9 +199,10 @@ impl MemberRun<'_> {
         Ok(())
     }
 
-    async fn apply_root_password(&self) {
-        if let Some(password) = &self.config.root_password {
-            root_password::apply(&self.member.node, password).await;
+    async fn apply_root_password(&self) -> Result<(), ServerFailure> {
+        match &self.config.root_password {
+            Some(password) => root_password::apply(&self.member.node, password).await,
+            None => Ok(()),
         }
     }
 

@@ -48,11 +48,10 @@ poll 30 has_value greeting secret app stentor --user root:changed
 refuses "authentication failed" app stentor --user root --password-file password get greeting
 refuses "" anonymous stentor --user root:changed --command-timeout 2s get greeting
 
-step "Authentication that was turned off stays off, with a warning"
-app stentor --user root:changed auth disable
+step "Authentication can't be turned off while the password is configured"
+refuses "initial-root-password-file" app stentor --user root:changed auth disable
 k delete pod stentor-0
-poll 120 has_logged stentor-0 "authentication is OFF"
-poll 60 has_greeting stentor-0.stentor-headless secret
+poll 120 has_value greeting secret app stentor-0.stentor-headless --user root:changed
 helm -n db uninstall stentor
 
 step "A subchart under another name runs with TLS only between members"

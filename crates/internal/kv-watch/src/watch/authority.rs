@@ -47,6 +47,8 @@ impl ClientAuthority {
     fn authorize_watch(&self, caller: &Caller, range: &KeyInterval) -> Result<(), EtcdError> {
         match &self.source {
             Some(source) => source.check(range),
+            // The stream was opened before authentication was disabled.
+            None if self.local.lacks_authentication() => Err(EtcdError::UserEmpty),
             None => self
                 .local
                 .view()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::auth::UserIdentity;
+use stentor_state::auth::{User, UserIdentity};
 use stentor_state::{ApplyResponse, Auth, Caller};
 use tokio::sync::watch;
 
@@ -194,6 +194,18 @@ impl Accounts {
             return None;
         }
         Some(Caller::named(name.clone()))
+    }
+
+    /// Returns whether a user has a password from this member's own settings. Unlike a login, this isn't throttled.
+    ///
+    /// # Errors
+    /// Returns the errors of a waiting call.
+    pub fn has_password<'a>(
+        &'a self,
+        user: &'a User,
+        password: String,
+    ) -> BoxFuture<'a, Result<bool, ProposeError>> {
+        Box::pin(async move { Ok(self.passwords.matches(user, password).await?) })
     }
 
     /// Returns the hash of a new password for the log, which must not contain the password itself. If `password` is

@@ -111,6 +111,15 @@ impl Passwords {
         checked.await.map_err(|_| EtcdError::Stopped)?
     }
 
+    /// Returns whether a user has this password. Nothing is throttled, so the password must not come from a client.
+    pub(crate) async fn matches(&self, user: &User, password: String) -> Result<bool, EtcdError> {
+        let hash = self.hash_to_verify(Some(user)).to_owned();
+        let checking = self.threads.run(self.workers, move || {
+            bcrypt::verify(password, &hash).unwrap_or(false)
+        });
+        checking.await
+    }
+
     /// Returns the bcrypt hash of a user's password. Without a valid one, returns a hash that no password matches.
     fn hash_to_verify<'a>(&'a self, user: Option<&'a User>) -> &'a str {
         if let Some(hash) = user.and_then(User::password_hash)

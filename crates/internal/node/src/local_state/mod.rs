@@ -138,6 +138,12 @@ impl LocalState {
         Ok(())
     }
 
+    /// Returns whether this member requires a login although authentication is disabled, and so must serve no client.
+    /// Another member may have disabled it.
+    pub fn lacks_authentication(&self) -> bool {
+        self.settings.requires_login && !self.view().auth().is_enabled()
+    }
+
     /// Returns whether this member is a learner.
     pub fn is_learner(&self) -> bool {
         self.view()

@@ -68,9 +68,14 @@ impl MemberProbe {
     }
 
     /// Fails while the member is starting, and says what it waits for. Only the port for metrics responds then.
+    /// Also fails if the member has stopped serving clients because authentication was disabled.
     fn check_started(&self) -> Result<(), String> {
+        let is_starting = self.is_starting.load(Ordering::Relaxed);
+        if !is_starting && self.node.local.lacks_authentication() {
+            return Err("the member requires a login, but authentication is off".to_owned());
+        }
         // A dispute is reported by the next check, and says more.
-        if !self.is_starting.load(Ordering::Relaxed) || self.node.integrity.is_disputed() {
+        if !is_starting || self.node.integrity.is_disputed() {
             return Ok(());
         }
 

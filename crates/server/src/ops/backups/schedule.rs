@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use stentor_node::Node;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Error;
@@ -51,13 +52,19 @@ impl Scheduler {
         })
     }
 
-    /// Never returns. Cancel safe: the next snapshot replaces an incomplete file.
-    pub(crate) async fn run(mut self) {
+    /// Never returns. Cancel safe: the next snapshot replaces an incomplete file. `serving` is cancelled once the member
+    /// serves clients.
+    pub(crate) async fn run(mut self, serving: CancellationToken) {
         let interval_seconds = self.settings.interval.as_secs() as i64;
         self.metrics.interval.set(interval_seconds);
         // Set the metric of the last success now, without waiting for the cluster. An error is ignored here, since the
         // first attempt reports it.
         let _ = self.find_newest(self.writer.now()).await;
+
+        // An earlier snapshot could lack root's password, and would still be the only one of its period.
+        if self.writer.node.local.settings.requires_login {
+            serving.cancelled().await;
+        }
 
         let mut retry_pause = MIN_RETRY_PAUSE;
         loop {
