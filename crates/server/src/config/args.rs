@@ -6,6 +6,7 @@ use stentor_conventions::parse_bool;
 
 use super::error::{ConfigError, usage};
 use super::flags::{Flag, ValueSyntax, did_you_mean, find};
+use super::misspelling;
 use super::values::Values;
 
 /// Action requested by the command line.
@@ -111,21 +112,22 @@ fn not_a_flag(arg: &str) -> ConfigError {
 pub(super) const ETCD: &str = "ETCD_";
 pub(super) const STENTOR: &str = "STENTOR_";
 
-/// Reads the variables with these prefixes into `values`. Later prefixes take precedence, and empty variables are
-/// ignored.
+/// Reads the variables with these prefixes into `values`. Later prefixes take precedence. Empty variables are ignored,
+/// unless their flag [needs a value](Flag::needs_value).
 ///
-/// Returns a warning for each unknown name. Unknown names aren't errors, since orchestrators set variables of their
-/// own: a Kubernetes service called `etcd` or `stentor` creates `ETCD_PORT` or `STENTOR_PORT`.
+/// Returns a warning for each unknown name that is [safe to ignore](misspelling).
 pub(crate) fn read_env(
     env: &[(String, OsString)],
     prefixes: &[&str],
     values: &mut Values,
 ) -> Result<Vec<String>, ConfigError> {
+    refuse_wrong_prefixes(env)?;
+
     let mut warnings = Vec::new();
     for &prefix in prefixes {
         let mut variables: Vec<_> = env
             .iter()
-            .filter(|(name, value)| name.starts_with(prefix) && !value.is_empty())
+            .filter(|(name, _)| name.starts_with(prefix))
             .collect();
         variables.sort();
 
@@ -134,23 +136,55 @@ pub(crate) fn read_env(
                 .trim_start_matches(prefix)
                 .to_ascii_lowercase()
                 .replace('_', "-");
-            match find(&flag_name) {
-                Some(flag) if prefix == STENTOR || !flag.is_own() => {
+            match find(&flag_name).filter(|flag| prefix == STENTOR || !flag.is_own()) {
+                Some(flag) if flag.needs_value() || !value.is_empty() => {
                     values.set(flag, variable_text(name, value)?, name)?
                 }
-                // etcd reads this variable, although it has no such flag.
-                _ if name == "ETCD_UNSUPPORTED_ARCH" => {}
-                _ => {
-                    let suggestion = did_you_mean(&flag_name, |flag| variable(flag, prefix));
-                    warnings.push(format!(
-                        "unrecognized environment variable {name}{suggestion}"
-                    ));
-                }
+                _ if value.is_empty() => {}
+                _ => warnings.extend(unknown_variable_warning(name, prefix, &flag_name)?),
             }
         }
     }
 
     Ok(warnings)
+}
+
+fn refuse_wrong_prefixes(env: &[(String, OsString)]) -> Result<(), ConfigError> {
+    for (name, value) in env {
+        if !name.starts_with(STENTOR)
+            && !value.is_empty()
+            && let Some(flag) = misspelling::flag_behind_wrong_prefix(name)
+        {
+            return Err(usage!(
+                "the environment variable {name} is not a valid setting; did you mean {}?",
+                variable(flag, STENTOR)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the warning for an unknown variable, if it deserves one, or an error if it is unsafe to ignore.
+fn unknown_variable_warning(
+    name: &str,
+    prefix: &str,
+    flag_name: &str,
+) -> Result<Option<String>, ConfigError> {
+    // etcd reads this variable, although it has no such flag.
+    if name == "ETCD_UNSUPPORTED_ARCH" || misspelling::is_of_kubernetes_service(flag_name) {
+        return Ok(None);
+    }
+
+    let suggestion = did_you_mean(flag_name, |flag| variable(flag, prefix));
+    if prefix == STENTOR && misspelling::is_meant_as_setting(flag_name) {
+        return Err(usage!(
+            "the environment variable {name} is not a valid setting, and ignoring it could be unsafe: correct its \
+             name, or unset it{suggestion}"
+        ));
+    }
+    Ok(Some(format!(
+        "unrecognized environment variable {name}{suggestion}"
+    )))
 }
 
 /// Returns the value of a variable as text. The error leaves the value out, since it may contain a password.

@@ -23,9 +23,15 @@ const PEER_PORT: u16 = 2380;
 
 /// Sets the flags that follow from `--cert-dir`, unless they are given.
 pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
-    let Some(directory) = values.path(flags::CERT_DIR) else {
+    if !values.is_given(flags::CERT_DIR) {
         return Ok(());
+    }
+    let Some(directory) = values.path(flags::CERT_DIR) else {
+        return Err(refused!(
+            "--cert-dir is empty: set it to the directory with the certificates, or remove it to serve without TLS"
+        ));
     };
+    refuse_plain_urls(values)?;
 
     let mut files = vec![
         (flags::CERT_FILE, "tls.crt"),
@@ -57,6 +63,30 @@ pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
 
     let hosts = certified_hosts(Path::new(values.text(flags::PEER_CERT_FILE)))?;
     derive_urls(values, &hosts)
+}
+
+/// Refuses a listener without TLS, where nobody needs a certificate. Loopback addresses and Unix sockets count too,
+/// since other users of the machine may reach them.
+fn refuse_plain_urls(values: &Values) -> Result<(), ConfigError> {
+    for (flag, consent) in [
+        (flags::LISTEN_CLIENT_URLS, flags::ALLOW_CLIENTS_WITHOUT_CERT),
+        (
+            flags::LISTEN_CLIENT_HTTP_URLS,
+            flags::ALLOW_CLIENTS_WITHOUT_CERT,
+        ),
+        (flags::LISTEN_PEER_URLS, flags::ALLOW_MEMBERS_WITHOUT_CERT),
+    ] {
+        if !values.bool(consent)
+            && values.is_given(flag)
+            && let Some(url) = values.urls(flag)?.iter().find(|url| !url.is_secure())
+        {
+            return Err(refused!(
+                "--cert-dir requires certificates, but {url} in --{flag} has no TLS, so anyone could use it without \
+                 one: use https:// or unixs://. If this is intended, set --{consent}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Sets a flag unless it has a non-empty value. An empty value is typically left over from a template, and must not

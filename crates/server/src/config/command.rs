@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use super::args::{self, RequestedAction};
 use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
+use super::flags::Flag;
 use super::journal::{self, JournalConfig};
 use super::migrate::{MigrateArgs, MigrateCommand};
 use super::relay::ServerRole;
@@ -201,6 +202,11 @@ impl ServerSubcommand {
         }
     }
 
+    /// Returns whether the command line may be that of a member, and so may have been written for etcd.
+    fn may_have_flags_of_etcd(&self) -> bool {
+        !matches!(self, ServerSubcommand::Relay | ServerSubcommand::Journal(_))
+    }
+
     fn help(&self) -> String {
         match self {
             ServerSubcommand::Member => help::text(),
@@ -342,40 +348,42 @@ impl ProgramInput<'_> {
             return Ok(warnings);
         };
 
-        // With a file, etcd ignores flags and `ETCD_` variables, so they may be outdated leftovers.
-        // `STENTOR_` variables can't be left over from etcd, and so they apply.
+        // With a file, etcd ignores flags and `ETCD_` variables, so they may be outdated leftovers. Whatever can't be
+        // left over from etcd applies.
         let mut warnings = file::read_file(&path, values)?;
         warnings.extend(args::read_env(self.env, &[args::STENTOR], values)?);
-        match self.subcommand {
-            ServerSubcommand::Journal(_) => {
-                args::read_args(&self.args, values)?;
-            }
-            _ => self.refuse_journal_flags()?,
-        }
 
         for flag in self.flag_values.given_flags() {
-            if flag != flags::CONFIG_FILE.untyped() {
-                let variable = args::variable(flag, args::STENTOR);
-                warnings.push(format!(
-                    "--{flag} is ignored, because there is a configuration file: set it there, or use {variable}"
-                ));
+            if flag == flags::CONFIG_FILE.untyped() {
+                continue;
+            }
+            if flag.is_own() || !self.subcommand.may_have_flags_of_etcd() {
+                let text = self.flag_values.unparsed(flag).to_owned();
+                values.set(flag, text, "command line")?;
+            } else {
+                warnings.push(self.ignored_flag_warning(flag)?);
             }
         }
         Ok(warnings)
     }
 
-    /// Refuses the journal flags when a configuration file is used. If they were ignored like other flags, the member
-    /// would serve a different cluster than the operator expects.
-    fn refuse_journal_flags(&self) -> Result<(), ConfigError> {
-        for &flag in flags::JOURNAL_SECTION.flags {
-            if self.flag_values.is_given(flag) {
-                let variable = args::variable(flag, args::STENTOR);
-                return Err(usage!(
-                    "--{flag} can't be combined with a configuration file: set it there, or use {variable}"
-                ));
-            }
+    /// Returns the warning for a flag of etcd beside a configuration file, or an error if ignoring the flag would make
+    /// the command change another directory than the operator has named.
+    fn ignored_flag_warning(&self, flag: Flag) -> Result<String, ConfigError> {
+        let variable = args::variable(flag, args::STENTOR);
+        let changes_directory = matches!(
+            self.subcommand,
+            ServerSubcommand::Init | ServerSubcommand::Salvage { .. }
+        );
+
+        if changes_directory && [flags::DATA_DIR.name, flags::WAL_DIR.name].contains(&flag.name) {
+            return Err(usage!(
+                "--{flag} can't be combined with a configuration file: set it there, or use {variable}"
+            ));
         }
-        Ok(())
+        Ok(format!(
+            "--{flag} is ignored, because there is a configuration file: set it there, or use {variable}"
+        ))
     }
 
     /// Derives the missing values, and validates all settings except for those of the logger.

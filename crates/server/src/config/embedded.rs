@@ -388,8 +388,8 @@ mod tests {
             })
             .flat_map(|section| section.flags)
             .filter(|flag| flag.effect == Effect::Acts)
-            // Its default is refused if it is given.
-            .filter(|flag| **flag != flags::INITIAL_ROOT_PASSWORD_FILE.untyped());
+            // Their defaults are refused if they are given.
+            .filter(|flag| !flag.needs_value());
 
         let mut reported = Vec::new();
         for flag in flags_of_members {
@@ -408,7 +408,8 @@ mod tests {
                 "log-outputs",
                 "log-level",
                 "log-format",
-                "allow-clients-without-cert"
+                "allow-clients-without-cert",
+                "allow-members-without-cert"
             ]
         );
     }

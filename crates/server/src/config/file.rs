@@ -3,7 +3,8 @@
 use serde_json::{Map, Value};
 
 use super::error::{ConfigError, usage};
-use super::flags::{self, Flag, ValueSyntax, did_you_mean, find, is_misspelled_own};
+use super::flags::{self, Flag, ValueSyntax, did_you_mean, find};
+use super::misspelling::is_own_key;
 use super::values::Values;
 
 const CLIENT_TLS: &str = "client-transport-security";
@@ -46,7 +47,7 @@ pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, 
         usage!("{path}: {}", one_line(&message))
     })?;
 
-    let mut warnings = Vec::new();
+    let mut unknown = Vec::new();
     for FileSetting {
         section,
         key,
@@ -58,10 +59,18 @@ pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, 
         match flag_of(section, &key) {
             Some(flag) => set(flag, &value, path, values)?,
             None if IGNORED.contains(&(section, key.as_str())) => {}
-            None => warnings.push(unknown_key_warning(section, &key, path)?),
+            None => unknown.push(FileSetting {
+                section,
+                key,
+                value,
+            }),
         }
     }
-    Ok(warnings)
+
+    unknown
+        .iter()
+        .map(|setting| unknown_key_warning(setting, values, path))
+        .collect()
 }
 
 /// Lists the settings of the top level and of the sections.
@@ -103,7 +112,22 @@ fn entries(mapping: Value, name: &str, path: &str) -> Result<Map<String, Value>,
 }
 
 /// Returns the warning for an unknown key, or an error if it is unsafe to ignore.
-fn unknown_key_warning(section: &str, key: &str, path: &str) -> Result<String, ConfigError> {
+fn unknown_key_warning(
+    setting: &FileSetting,
+    values: &Values,
+    path: &str,
+) -> Result<String, ConfigError> {
+    let (section, key) = (setting.section, setting.key.as_str());
+    let misplaced = if !section.is_empty() && is_own_key(key) {
+        Some(key)
+    } else {
+        nested_own_key(&setting.value, values)
+    };
+    if let Some(misplaced) = misplaced {
+        return Err(usage!(
+            "{path}: {misplaced:?} is not valid in a section: Stentor's own settings belong at the top level"
+        ));
+    }
     if !section.is_empty() {
         return Ok(format!(
             "{path}: unknown key {key:?} in {section} is ignored"
@@ -111,13 +135,24 @@ fn unknown_key_warning(section: &str, key: &str, path: &str) -> Result<String, C
     }
 
     let suggestion = did_you_mean(key, |flag| flag.to_string());
-    // A misspelt Stentor setting can't be a leftover from etcd, and ignoring it could turn off TLS or backups.
-    if is_misspelled_own(key) {
+    if is_own_key(key) {
         return Err(usage!("{path}: {key:?} is not a valid setting{suggestion}"));
     }
     Ok(format!(
         "{path}: unknown key {key:?} is ignored{suggestion}"
     ))
+}
+
+/// Finds one of Stentor's own settings within the value of an unknown key, unless that setting was read elsewhere. The
+/// unknown key may only hold an anchor that the top level merges.
+fn nested_own_key<'a>(value: &'a Value, values: &Values) -> Option<&'a str> {
+    value
+        .as_object()?
+        .iter()
+        .find_map(|(key, value)| match find(key) {
+            Some(flag) if flag.is_own() && !values.is_given(flag) => Some(key.as_str()),
+            _ => nested_own_key(value, values),
+        })
 }
 
 /// Returns the flag that a key stands for. `section` is empty at the top level.
@@ -156,7 +191,8 @@ fn set(flag: Flag, value: &Value, path: &str, values: &mut Values) -> Result<(),
     };
 
     // As in etcd, an empty value keeps the default, except for text.
-    if value.is_null() || (text.is_empty() && flag.syntax != ValueSyntax::Text) {
+    let keeps_default = value.is_null() || (text.is_empty() && flag.syntax != ValueSyntax::Text);
+    if keeps_default && !flag.needs_value() {
         return Ok(());
     }
 

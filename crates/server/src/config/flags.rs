@@ -116,6 +116,12 @@ impl<T> Flag<T> {
             .flat_map(|section| section.flags)
             .any(|own| own.name == self.name)
     }
+
+    /// Returns whether an empty value is an error, wherever it comes from. It is probably a template's mistake, and
+    /// taking it for no value would leave the server open, or make it serve another cluster.
+    pub(super) fn needs_value(&self) -> bool {
+        [CERT_DIR.name, INITIAL_ROOT_PASSWORD_FILE.name, JOURNAL.name].contains(&self.name)
+    }
 }
 
 impl<T> fmt::Display for Flag<T> {
@@ -168,15 +174,6 @@ pub(super) fn find(name: &str) -> Option<Flag> {
         _ => name,
     };
     all().find(|flag| flag.name == current_name)
-}
-
-/// Returns whether an unknown name looks like a typo of one of Stentor's own flags, or has their former prefix
-/// `stentor-`.
-pub(super) fn is_misspelled_own(name: &str) -> bool {
-    name.starts_with("stentor-")
-        || all().any(|flag| {
-            flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8
-        })
 }
 
 /// Returns the end of a message about an unknown name: a suggestion, if a flag has a similar name.
@@ -266,7 +263,7 @@ section! {
     RAFT_READ_TIMEOUT: Duration = Ignored("raft-read-timeout", "5s", "Read timeout of connections between members");
     RAFT_WRITE_TIMEOUT: Duration = Ignored("raft-write-timeout", "5s", "Write timeout of connections between members");
     FEATURE_GATES: Text = Acts("feature-gates", "", "Comma-separated feature gates of etcd, as NAME=true or NAME=false");
-    CONFIG_FILE: Text = Acts("config-file", "", "YAML configuration file. Other flags and ETCD_ variables are then ignored; STENTOR_ variables override it");
+    CONFIG_FILE: Text = Acts("config-file", "", "YAML configuration file. etcd's other flags and ETCD_ variables are then ignored; Stentor's own flags and STENTOR_ variables override it");
 }
 
 section! {
@@ -447,12 +444,13 @@ section! {
     UI: Bool = Acts("ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway");
     UI_WRITE: Bool = Acts("ui-write", "false", "Let the web console change keys. Leaving this off only prevents accidents: use permissions to protect the data");
     AUTO_REPAIR: Bool = Acts("auto-repair", "true", "If this member's data is damaged, move it aside and copy the data from the other members if possible, instead of exiting with status 1");
-    CERT_DIR: Text = Acts("cert-dir", "", "Directory with ca.crt, tls.crt and tls.key, for mutual TLS with clients and members. The name and the URLs of this member then default to its entry in --initial-cluster, and it listens on all addresses");
-    ALLOW_CLIENTS_WITHOUT_CERT: Bool = Acts("allow-clients-without-cert", "false", "With --cert-dir: don't ask clients for a certificate. Members still need one. Turn on authentication, or anyone who can connect has access to all data");
+    CERT_DIR: Text = Acts("cert-dir", "", "Directory with ca.crt, tls.crt and tls.key, for mutual TLS with clients and members. The name and the URLs of this member then default to its entry in --initial-cluster, and it listens on all addresses. URLs without TLS are refused");
+    ALLOW_CLIENTS_WITHOUT_CERT: Bool = Acts("allow-clients-without-cert", "false", "With --cert-dir: don't ask clients for a certificate, and allow client URLs without TLS. Members still need one. Turn on authentication, or anyone who can connect has access to all data");
+    ALLOW_MEMBERS_WITHOUT_CERT: Bool = Acts("allow-members-without-cert", "false", "With --cert-dir: allow URLs without TLS in --listen-peer-urls. Anyone who can connect to one can read and change all data, even with authentication");
     CLUSTER_ID: Text = Acts("cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members");
     DATA_GENERATION: Uint = Acts("data-generation", "0", "Number of --data-dir among the data directories in its parent directory, which rises with each restore. The server refuses a generation once a later one has served. The Helm chart sets this; 0 to disable");
     DISCARD_GENERATION: Uint = Acts("discard-generation", "0", "Start with a superseded --data-generation, and give up the writes of the generation with this number, which has served last");
-    INITIAL_ROOT_PASSWORD_FILE: Text = Acts("initial-root-password-file", "", "File with a password. A new cluster creates the user root with it, and turns authentication on before it serves clients. Set it on all members. It has no effect on a cluster that was imported, restored or used before");
+    INITIAL_ROOT_PASSWORD_FILE: Text = Acts("initial-root-password-file", "", "File with a password. The member then serves nobody without a login, and refuses to disable authentication. A store without keys or accounts gets the user root with this password. On any other store, authentication must be on already, or the member doesn't start. Set it on all members");
     KEEP_LOG: Bool = Acts("keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit");
     LEARNER_SERVES: Bool = Acts("learner-serves", "false", "Let learners serve watches, RangeStream and linearizable ranges");
     MEMBER_ID: Text = Acts("member-id", "", "Member ID of a new single node, in decimal or as 0x...; random by default");

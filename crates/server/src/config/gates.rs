@@ -6,6 +6,7 @@ use stentor_conventions::parse_bool;
 
 use super::error::{ConfigError, usage};
 use super::flags::{self, Flag};
+use super::misspelling::resembles;
 use super::values::Values;
 
 /// Feature gate that enables all features that etcd calls alpha, which are disabled by default.
@@ -45,11 +46,18 @@ impl<'v> Gates<'v> {
         }
 
         for name in gates.keys() {
-            if !GATES_THAT_ACT.contains(name) {
-                warnings.push(format!(
-                    "--feature-gates: {name} has no effect in this version"
+            if GATES_THAT_ACT.contains(name) {
+                continue;
+            }
+            // Ignoring a typo could leave a check for corruption off.
+            if let Some(meant) = GATES_THAT_ACT.iter().find(|gate| resembles(name, gate)) {
+                return Err(usage!(
+                    "--feature-gates: {name} is not a feature gate; did you mean {meant}?"
                 ));
             }
+            warnings.push(format!(
+                "--feature-gates: {name} has no effect in this version"
+            ));
         }
         Ok(Gates(gates))
     }

@@ -305,13 +305,9 @@ mod tests {
             assert!(refused.contains(says), "{args:?}: {refused}");
         }
 
-        // The flag would be ignored, and the member would begin a cluster of its own.
-        assert!(
-            run_file("name: a", &[JOURNAL], &[])
-                .unwrap_err()
-                .to_string()
-                .contains("STENTOR_JOURNAL")
-        );
+        // If the flag were ignored, the member would begin a cluster of its own.
+        let (config, _) = run_file("name: a", &[JOURNAL], &[]).unwrap();
+        assert!(config.journal.is_some());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Server configuration from flags, environment variables and a YAML file, compatible with etcd.
 //!
-//! Flags take precedence over `STENTOR_` variables, and those over `ETCD_` variables. With `--config-file`, only the
-//! file and `STENTOR_` variables are used.
+//! Flags take precedence over `STENTOR_` variables, and those over `ETCD_` variables. With `--config-file`, the file
+//! takes the place of etcd's flags and of the `ETCD_` variables.
 //!
 //! Settings pass through three stages:
 //!
@@ -31,6 +31,7 @@ mod log_rotation;
 mod logging;
 mod memory;
 mod migrate;
+mod misspelling;
 mod node;
 mod quota;
 pub(crate) mod relay;
@@ -108,7 +109,7 @@ pub struct Config {
     /// Whether a member without data first listens for a call from an earlier cluster. False for the default peer URL,
     /// which no other machine can call, and in an embedded server.
     pub listens_for_its_cluster: bool,
-    /// The password with which a new cluster turns authentication on.
+    /// The password with which an empty store turns authentication on. With it, nobody is served without a login.
     pub root_password: Option<RootPassword>,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
     pub wait_cluster_ready_timeout: Duration,

@@ -1,5 +1,6 @@
 //! Tests of the command line, the environment and the configuration file.
 
+mod protection;
 mod reference;
 
 use std::ffi::OsString;
@@ -491,8 +492,9 @@ fn journald_output_falls_back_to_stderr() {
 
 #[test]
 fn every_flag_of_the_table_parses() {
-    // An empty --journal or --initial-root-password-file is refused.
+    // An empty --cert-dir, --journal or --initial-root-password-file is refused.
     let excluded = [
+        flags::CERT_DIR,
         flags::CONFIG_FILE,
         flags::INITIAL_ROOT_PASSWORD_FILE,
         flags::JOURNAL,
@@ -557,16 +559,16 @@ fn own_flags_have_only_stentor_variables() {
 }
 
 #[test]
-fn unknown_variables_only_warn() {
+fn unrelated_variables_only_warn() {
     let env = [
         ("ETCD_NO_SUCH", "1"),
-        ("STENTOR_SERVICE_HOST", "10.0.0.1"),
+        ("STENTOR_IMAGE", "stentor:1"),
         ("ETCDCTL_API", "3"),
         ("HOME", ""),
     ];
     let (_, warnings) = run(&[], &env).unwrap();
     assert_eq!(warnings.len(), 2, "{warnings:?}");
-    assert!(warnings[0].contains("ETCD_NO_SUCH") && warnings[1].contains("STENTOR_SERVICE_HOST"));
+    assert!(warnings[0].contains("ETCD_NO_SUCH") && warnings[1].contains("STENTOR_IMAGE"));
     let error = run(&[], &[("ETCD_MAX_TXN_OPS", "many")]).unwrap_err();
     assert!(error.to_string().contains("ETCD_MAX_TXN_OPS"), "{error}");
     assert_eq!(
@@ -592,23 +594,19 @@ fn misspelled_flags_get_a_suggestion() {
         assert!(error.ends_with(meant), "{flag}: {error}");
     }
 
-    let (_, warnings) = run(
-        &[],
-        &[
-            ("ETCD_DATADIR", "a"),
-            ("STENTOR_MEMORY_BYTE", "1"),
-            ("ETCD_PORT", "1"),
-        ],
-    )
-    .unwrap();
+    let (_, warnings) = run(&[], &[("ETCD_DATADIR", "a"), ("ETCD_VERSION", "1")]).unwrap();
     assert!(
         warnings[0].ends_with("ETCD_DATADIR; did you mean ETCD_DATA_DIR?"),
         "{warnings:?}"
     );
-    assert!(warnings[1].ends_with("ETCD_PORT"), "{warnings:?}");
+    assert!(warnings[1].ends_with("ETCD_VERSION"), "{warnings:?}");
+
+    let refusal = run(&[], &[("STENTOR_MEMORY_BYTE", "1")]).unwrap_err();
     assert!(
-        warnings[2].ends_with("; did you mean STENTOR_MEMORY_BYTES?"),
-        "{warnings:?}"
+        refusal
+            .to_string()
+            .ends_with("; did you mean STENTOR_MEMORY_BYTES?"),
+        "{refusal}"
     );
 
     let (_, warnings) = run_file("data-dri: a", &[], &[]).unwrap();

@@ -85,6 +85,11 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
                 settings.ttl = stentor_conventions::parse_duration(value)
                     .map_err(|error| usage!("--auth-token=jwt: ttl={value}: {error}"))?;
             }
+            _ if is_meant_as_audience(name) => {
+                return Err(usage!(
+                    "--auth-token=jwt: {name:?} is not a valid option; did you mean aud?"
+                ));
+            }
             _ => warnings.push(format!(
                 "--auth-token=jwt: unknown option {name} has no effect"
             )),
@@ -100,6 +105,14 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
     // Parse the keys now, so that invalid ones are reported before anything starts.
     Jwt::new(&settings).map_err(|error| usage!("--auth-token=jwt: {error}"))?;
     Ok(TokenKind::Jwt(settings))
+}
+
+/// Returns whether an unknown option was meant as `aud`. etcd lacks that option, so it is no leftover, and ignoring it
+/// would admit the tokens of other services.
+#[cfg(feature = "jwt")]
+fn is_meant_as_audience(option: &str) -> bool {
+    let option = option.trim().to_ascii_lowercase();
+    option.starts_with("aud") || strsim::damerau_levenshtein(&option, "aud") <= 1
 }
 
 #[cfg(feature = "jwt")]

@@ -74,7 +74,7 @@ labels: {{- merge $own $release $.Values.commonLabels | toYaml | nindent 2 }}
 {{/* Turns the value `flags` into arguments. */}}
 {{- define "stentor.flags" -}}
 {{- range $name, $value := . }}
-{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|journal(-cluster)?|initial-(cluster|advertise|root).*|(data|discard)-generation|listen-.*|cert-dir|allow-clients-without-cert|snapshot-(dir|interval|retention))$" $name }}
+{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|journal(-cluster)?|initial-(cluster|advertise|root).*|(data|discard)-generation|listen-.*|cert-dir|allow-(clients|members)-without-cert|snapshot-(dir|interval|retention))$" $name }}
 {{- fail (printf "the chart manages the flag %s: remove it from `flags`" $name) }}
 {{- end }}
 {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}

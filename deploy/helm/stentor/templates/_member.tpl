@@ -15,6 +15,8 @@
 {{- if .Values.tls.members }}
 {{- /* The certificate has a wildcard name, and a pod connects before DNS has its address. */}}
 - --peer-skip-client-san-verification
+{{- else if .Values.tls.clients }}
+- --allow-members-without-cert
 {{- end }}
 {{- end }}
 

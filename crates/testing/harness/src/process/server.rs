@@ -80,7 +80,9 @@ impl Peer {
 
 /// Runs `stentor journal create` for a cluster in the database at `url`.
 pub fn create_journal(binary: &Path, url: &str, cluster: &str) -> Result<()> {
-    let output = Command::new(binary)
+    let mut command = Command::new(binary);
+    remove_variables(&mut command, &["STENTOR_"]);
+    let output = command
         .args(["journal", "create", "--unsafe-no-fsync"])
         .args(["--journal", url])
         .args(["--journal-cluster", cluster])
