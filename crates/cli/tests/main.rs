@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod accounts;
+mod certificates;
 mod compare;
 mod defaults;
 mod etcdutl;

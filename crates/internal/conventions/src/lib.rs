@@ -2,7 +2,8 @@
 //!
 //! - **Faults.** [`invariant!`] states an invariant, and [`bug!`] reports a violated one. [`failpoints!`] declares where
 //!   tests may inject a crash.
-//! - **Security.** [`debug_fields!`] keeps secrets out of logs, and `tls` decides which certificates are accepted.
+//! - **Security.** [`debug_fields!`] keeps secrets out of logs, [`pem`] reads files of certificates and keys, and `tls`
+//!   decides which certificates are accepted.
 //! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`], [`placeholder`] and
 //!   [`db_backup`] describe the data directory, which both the server and `stentorctl` write.
 //! - **Resources.** [`cpu`] decides when long work gives way to requests, and [`memory`] divides the memory limit.
@@ -21,6 +22,7 @@ pub mod failpoints;
 pub mod invariants;
 pub mod layout;
 pub mod memory;
+pub mod pem;
 pub mod placeholder;
 mod size;
 #[cfg(feature = "tls")]

@@ -12,7 +12,7 @@ pub struct TlsConfig {
     /// Authorities that must have signed client certificates. If set, clients must present a certificate.
     pub trusted_ca: Option<PathBuf>,
     /// File with a certificate revocation list.
-    pub crl: Option<PathBuf>,
+    pub crl: Option<CrlFile>,
     /// Subjects that accepted certificates may have.
     pub allowed: Allowed,
     /// Requires that a peer's address matches its certificate.
@@ -44,6 +44,15 @@ pub struct FilePair {
     pub certificate: PathBuf,
     /// Private key file.
     pub key: PathBuf,
+}
+
+/// The path of a certificate revocation list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CrlFile {
+    /// The file must exist.
+    Required(PathBuf),
+    /// The file applies as soon as it exists.
+    Optional(PathBuf),
 }
 
 /// Restriction of the certificates that are accepted from a trusted authority.

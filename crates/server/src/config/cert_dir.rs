@@ -40,18 +40,9 @@ pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
         (flags::PEER_KEY_FILE, "tls.key"),
         (flags::PEER_TRUSTED_CA_FILE, "ca.crt"),
     ];
-    // If the check itself fails, assume that the file exists, so that reading it reports the error.
-    let has_revocations = directory.join("ca.crl").try_exists().unwrap_or(true);
-    if has_revocations {
-        files.push((flags::PEER_CRL_FILE, "ca.crl"));
-    }
-
     if !values.bool(flags::ALLOW_CLIENTS_WITHOUT_CERT) {
         set_if_empty(values, flags::CLIENT_CERT_AUTH, "true");
         files.push((flags::TRUSTED_CA_FILE, "ca.crt"));
-        if has_revocations {
-            files.push((flags::CLIENT_CRL_FILE, "ca.crl"));
-        }
     }
     for (flag, file) in files {
         set_if_empty(values, flag, &directory.join(file).to_string_lossy());
@@ -261,7 +252,7 @@ fn https(host: &str, port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use stentor_harness::ca::Authority;
-    use stentor_transport::tls_config::Allowed;
+    use stentor_transport::tls_config::{Allowed, CrlFile};
 
     use super::super::Config;
     use super::super::tests::run;
@@ -381,10 +372,8 @@ mod tests {
             .unwrap();
             [config.client_tls, config.peer_tls].map(|tls| tls.unwrap().crl)
         };
-        assert_eq!(lists(), [None, None]);
-        let list = directory.path().join("ca.crl");
-        std::fs::write(&list, "").unwrap();
-        assert_eq!(lists(), [Some(list.clone()), Some(list)]);
+        let list = Some(CrlFile::Optional(directory.path().join("ca.crl")));
+        assert_eq!(lists(), [list.clone(), list]);
     }
 
     #[test]

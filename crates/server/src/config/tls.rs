@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use stentor_transport::Url;
-use stentor_transport::tls_config::{Allowed, FilePair, OwnCertificate, Protocols, TlsConfig};
+use stentor_transport::tls_config::{
+    Allowed, CrlFile, FilePair, OwnCertificate, Protocols, TlsConfig,
+};
 
 use super::error::{ConfigError, refused, usage};
 use super::flags::{self, Flag, Text, Urls};
@@ -104,7 +106,7 @@ impl CertificateFlags {
         let allowed = self.allowed(values)?;
         let as_client = file_pair(values, self.as_client)?;
         let trusted_ca = self.trusted_ca(values, &allowed)?;
-        let crl = values.path(self.crl);
+        let crl = trusted_ca.as_ref().and_then(|_| self.crl(values));
 
         let Some(certificate) = self.certificate(values, data_dir, warnings)? else {
             self.check_without_certificate(values)?;
@@ -151,6 +153,15 @@ impl CertificateFlags {
             }
         }
         Ok(trusted_ca)
+    }
+
+    /// Returns the revocation list. That of `--cert-dir` doesn't exist until the first certificate is revoked.
+    fn crl(&self, values: &Values) -> Option<CrlFile> {
+        if let Some(path) = values.path(self.crl) {
+            return Some(CrlFile::Required(path));
+        }
+        let directory = values.path(flags::CERT_DIR)?;
+        Some(CrlFile::Optional(directory.join("ca.crl")))
     }
 
     /// Refuses the flags and URLs that need a certificate.
@@ -332,7 +343,7 @@ mod tests {
         assert_eq!(tls.certificate, OwnCertificate::Files(files("c", "k")));
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
         assert_eq!(tls.trusted_ca, Some("ca".into()));
-        assert_eq!(tls.crl, Some("crl".into()));
+        assert_eq!(tls.crl, Some(CrlFile::Required("crl".into())));
         assert_eq!(
             tls.allowed,
             Allowed::Hosts(vec!["a.example".into(), "10.0.0.1".into()])
@@ -370,7 +381,7 @@ mod tests {
         assert_eq!(tls.as_client, Some(files("cc", "ck")));
         assert_eq!(
             (tls.trusted_ca, tls.crl),
-            (Some("ca".into()), Some("crl".into()))
+            (Some("ca".into()), Some(CrlFile::Required("crl".into())))
         );
         assert_eq!(
             tls.allowed,

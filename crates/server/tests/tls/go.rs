@@ -1,21 +1,16 @@
 //! Certificates that Go programs accept or refuse, including etcd.
 
-use std::sync::Arc;
-
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, SanType, date_time_ymd,
 };
-use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use stentor_conventions::tls::{EtcdPolicy, Trust, Verifier, check_name, files};
+use stentor_harness::ca::Adaptation;
+use stentor_harness::ca::unusual::{self, AcceptedBy};
 
 use super::*;
-
-/// Certificate without extensions, which `openssl x509 -req` created by default for a long time.
-const VERSION_1: &str = include_str!("version1.pem");
 
 /// Creates a member with this certificate that trusts only the same certificate.
 fn trusting_itself(scene: &Scene, identity: &Identity, name: &str) -> Member {
@@ -44,7 +39,7 @@ async fn a_directly_trusted_certificate_needs_no_issuer() {
     // Signed by an untrusted authority.
     let leaf = trusting_itself(&scene, &scene.authority.sign("leaf", &["a", HERE]), "leaf");
     assert_eq!(leaf.connect(&leaf).await, (Ok(()), Ok(())));
-    assert_refused_here(leaf.connect(&shared).await, "ca used as end entity");
+    assert_refused_here(leaf.connect(&shared).await, "not signed by a trusted CA");
     assert_refused_here(shared.connect(&leaf).await, "not signed by a trusted CA");
 }
 
@@ -72,9 +67,6 @@ async fn a_directly_trusted_certificate_is_limited_to_its_purpose() {
     );
     assert_refused_there(server.connect(&server).await, "extended key usage");
 }
-
-/// A change to the certificate of an authority.
-type Adaptation = fn(&mut CertificateParams);
 
 fn unchanged(_: &mut CertificateParams) {}
 
@@ -157,40 +149,74 @@ async fn keys_on_every_curve_of_go_are_accepted() {
 }
 
 #[tokio::test]
-async fn version_1_certificates_are_refused_with_a_reason() {
-    const REASON: &str = "X.509 version 1";
+async fn members_judge_unusual_certificates_as_etcd_does() {
+    for case in unusual::cases() {
+        let scene = Scene::new();
+        scene.write("ca.crt", format!("{}{}", case.root, scene.authority.pem));
+        let tested = Member::load(&scene.flags(&case.identity, "tested", &[])).unwrap();
+        let is_accepted = case.accepted_by == AcceptedBy::Both;
 
-    let scene = Scene::new();
-    let identity = scene.authority.sign("m", &["a"]);
-    scene.write("old.crt", VERSION_1);
-    let shown = Member::load(&scene.flags(
-        &identity,
-        "m",
-        &[&flag("peer-cert-file", &scene.path("old.crt"))],
-    ));
-    let error = shown.err().unwrap().to_string();
-    assert!(
-        error.contains(REASON) && error.contains("old.crt"),
-        "{error}"
-    );
+        for version in ["--tls-max-version=TLS1.2", "--tls-min-version=TLS1.3"] {
+            let sound = scene.member("sound", &[version]);
+            let (there, _) = tested.connect(&sound).await;
+            assert_eq!(there.is_ok(), is_accepted, "{}: {there:?}", case.name);
 
-    // A rustls client would not present this certificate by default.
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
-    let key = provider.key_provider.load_private_key(key).unwrap();
-    let old = CertifiedKey::new(
-        vec![CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap()],
-        key,
-    );
-    let mut client = ClientConfig::clone(&client(&scene.authority.pem, None, b"h2"));
-    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(old));
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
-    let (ours, theirs) = tokio::io::duplex(1 << 16);
-    let member = scene.member("m", &[]);
-    let (there, _) = tokio::join!(
-        member.acceptor.accept(theirs, ([127, 0, 0, 1], 1).into()),
-        connector.connect("a".try_into().unwrap(), ours)
-    );
-    let error = there.unwrap_err().to_string();
-    assert!(error.contains(REASON), "{error}");
+            let (_, here) = sound.connect(&tested).await;
+            assert_eq!(
+                here.is_ok(),
+                is_accepted && case.names_hosts,
+                "{}: {here:?}",
+                case.name
+            );
+        }
+    }
+}
+
+/// Returns a certificate for a URI and an email address at `example.org`, and for the hosts below `etcd`.
+fn certificate_with_all_kinds_of_names(authority: &Authority) -> CertificateDer<'static> {
+    let identity = authority.sign_adapted(&["m"], &["*.etcd"], |leaf| {
+        leaf.subject_alt_names.extend([
+            SanType::URI("spiffe://example.org/billing".try_into().unwrap()),
+            SanType::Rfc822Name("billing@example.org".try_into().unwrap()),
+        ]);
+    });
+    files::certificates(identity.certificate.as_bytes())
+        .unwrap()
+        .remove(0)
+}
+
+#[test]
+fn only_host_names_make_a_certificate_valid_for_a_host() {
+    let certificate = certificate_with_all_kinds_of_names(&Authority::new());
+    let is_valid_for = |host: &str| check_name(&certificate, &host.try_into().unwrap()).is_ok();
+
+    assert!(is_valid_for("m1.etcd") && is_valid_for("M1.etcd."));
+    for host in [
+        "etcd",
+        "a.m1.etcd",
+        "m1.etcd.dns",
+        "example.org",
+        "example.org.uri",
+        "example.org.email",
+    ] {
+        assert!(!is_valid_for(host), "{host}");
+    }
+}
+
+/// webpki doesn't see every byte of a certificate, such as the path of a URI, but the signature must cover them all.
+#[test]
+fn no_byte_of_a_certificate_can_be_changed() {
+    let authority = Authority::new();
+    let trust = Trust::new(files::certificates(authority.pem.as_bytes()).unwrap()).unwrap();
+    let verifier = Verifier::of_clients(trust, EtcdPolicy, &aws_lc_rs::default_provider());
+    let genuine = [certificate_with_all_kinds_of_names(&authority)];
+    // The genuine certificate comes along, to lend its signature to the forged one.
+    let check = |bytes: Vec<u8>| verifier.check(&bytes.into(), &genuine, None, UnixTime::now());
+
+    assert_eq!(check(genuine[0].to_vec()), Ok(()));
+    for position in 0..genuine[0].len() {
+        let mut forged = genuine[0].to_vec();
+        forged[position] ^= 1;
+        assert!(check(forged).is_err(), "{position}");
+    }
 }

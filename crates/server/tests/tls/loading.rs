@@ -1,5 +1,7 @@
 //! Invalid TLS files are reported at startup, with a message that names the file.
 
+use stentor_conventions::tls::files;
+
 use super::*;
 
 fn error(flags: &[String]) -> String {
@@ -27,21 +29,39 @@ async fn invalid_tls_files_are_named() {
         "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
     );
 
-    let [none, empty, half, garbage, short] =
-        ["none", "empty", "half", "garbage", "short"].map(|name| scene.path(name));
+    scene.write(
+        "locked",
+        identity.key.replace("PRIVATE", "ENCRYPTED PRIVATE"),
+    );
+    let trusted = scene
+        .authority
+        .pem
+        .replace("CERTIFICATE", "TRUSTED CERTIFICATE");
+    scene.write("mixed", trusted + &scene.authority.pem);
+
+    let [none, empty, half, garbage, short, locked, mixed] = [
+        "none", "empty", "half", "garbage", "short", "locked", "mixed",
+    ]
+    .map(|name| scene.path(name));
     for (replaced, by, expected) in [
         ("peer-cert-file", &none, "can't read"),
         ("peer-key-file", &none, "can't read"),
         ("peer-trusted-ca-file", &none, "can't read"),
         ("peer-crl-file", &none, "can't read"),
         ("peer-cert-file", &empty, "no certificate"),
-        ("peer-cert-file", &half, "can't be used"),
-        ("peer-cert-file", &garbage, "can't be used"),
+        ("peer-cert-file", &half, "begins on line 1 is cut off"),
+        ("peer-cert-file", &garbage, "begins on line 1 is damaged"),
         ("peer-key-file", &empty, "can't be used"),
         ("peer-key-file", &short, "at least 2048 bits"),
+        ("peer-key-file", &locked, "the key is encrypted"),
+        ("peer-trusted-ca-file", &mixed, "no plain CERTIFICATE"),
         ("peer-key-file", &other.key, "it is not the key of"),
         ("peer-trusted-ca-file", &empty, "no certificate"),
-        ("peer-trusted-ca-file", &garbage, "can't be used"),
+        (
+            "peer-trusted-ca-file",
+            &garbage,
+            "begins on line 1 is damaged",
+        ),
         ("peer-crl-file", &empty, "no list of revoked certificates"),
         ("peer-crl-file", &garbage, "no list of revoked certificates"),
     ] {
@@ -49,10 +69,34 @@ async fn invalid_tls_files_are_named() {
         let message = error(&scene.flags(&identity, "m", &[&flag(replaced, by)]));
         assert!(message.contains(expected), "{replaced}: {message}");
         assert!(
-            message.contains(by.to_str().unwrap()) || by == &garbage,
+            message.contains(by.to_str().unwrap()),
             "{replaced}: {message}"
         );
     }
+}
+
+/// Windows exports certificates in DER by default.
+#[tokio::test]
+async fn files_may_be_in_der() {
+    let scene = Scene::new();
+    let identity = scene.authority.sign("m", &["a", HERE]);
+    let flags = scene.flags(&identity, "m", &[]);
+
+    for (name, pem) in [
+        ("ca.crt", &scene.authority.pem),
+        ("m.crt", &identity.certificate),
+    ] {
+        scene.write(name, &files::certificates(pem.as_bytes()).unwrap()[0]);
+    }
+    scene.write(
+        "m.key",
+        files::private_key(identity.key.as_bytes())
+            .unwrap()
+            .secret_der(),
+    );
+
+    let member = Member::load(&flags).unwrap();
+    assert_eq!(member.connect(&member).await, (Ok(()), Ok(())));
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use stentor_harness::ca::{Authority, Identity};
 use stentor_server::config::{self, ServerCommand};
-use stentor_transport::tls::{Acceptor, PeerConnector, TlsError, TlsListener};
+use stentor_transport::tls::{Acceptor, PeerConnector, Revocable, TlsError, TlsListener};
 use stentor_transport::tls_config::TlsConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::client::TlsStream;
@@ -96,7 +96,7 @@ impl Member {
 }
 
 /// Opens an encrypted connection to a member in this process.
-pub(crate) async fn encrypted_pipe(server: &TestMember) -> TlsStream<DuplexStream> {
+pub(crate) async fn encrypted_pipe(server: &TestMember) -> Revocable<TlsStream<DuplexStream>> {
     let scene = Scene::new();
     // Members and clients share the TLS implementation.
     let Member {

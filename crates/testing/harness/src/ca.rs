@@ -1,6 +1,9 @@
 //! Makes certificates for tests. All functions panic if a key can't be generated, or a file can't be written.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+pub mod saved;
+pub mod unusual;
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,10 +15,14 @@ use rcgen::{
 
 static MADE: AtomicU64 = AtomicU64::new(1);
 
+/// A change to the parameters of a certificate.
+pub type Adaptation = fn(&mut CertificateParams);
+
 /// A certificate authority.
 pub struct Authority {
     /// Its certificate.
     pub pem: String,
+    params: CertificateParams,
     issuer: Issuer<'static, KeyPair>,
     /// Signature algorithm of all keys.
     algorithm: &'static SignatureAlgorithm,
@@ -51,14 +58,14 @@ impl Authority {
     }
 
     /// Creates an authority with unusual parameters, which is an intermediate one if it has a `parent`.
-    pub fn adapted(parent: Option<&Authority>, adapt: fn(&mut CertificateParams)) -> Authority {
+    pub fn adapted(parent: Option<&Authority>, adapt: Adaptation) -> Authority {
         Authority::create(&PKCS_ECDSA_P256_SHA256, parent, adapt)
     }
 
     fn create(
         algorithm: &'static SignatureAlgorithm,
         parent: Option<&Authority>,
-        adapt: fn(&mut CertificateParams),
+        adapt: Adaptation,
     ) -> Authority {
         let mut params = CertificateParams::new([]).unwrap();
         // Authorities with the same name would be considered the same authority.
@@ -77,9 +84,17 @@ impl Authority {
 
         Authority {
             pem: signed.unwrap().pem(),
-            issuer: Issuer::new(params, key),
+            issuer: Issuer::new(params.clone(), key),
+            params,
             algorithm,
         }
+    }
+
+    /// Returns another self-signed certificate for the name and the key of this authority.
+    pub fn renewed(&self, adapt: Adaptation) -> String {
+        let mut params = self.params.clone();
+        adapt(&mut params);
+        params.self_signed(self.issuer.key()).unwrap().pem()
     }
 
     /// Signs a certificate for both servers and clients, as members need it. An empty common name is left out.
@@ -89,6 +104,16 @@ impl Authority {
 
     /// Like [`Authority::sign`], with up to two common names.
     pub fn sign_with_names(&self, common_names: &[&str], hosts: &[&str]) -> Identity {
+        self.sign_adapted(common_names, hosts, |_| {})
+    }
+
+    /// Like [`Authority::sign_with_names`], with unusual parameters.
+    pub fn sign_adapted(
+        &self,
+        common_names: &[&str],
+        hosts: &[&str],
+        adapt: Adaptation,
+    ) -> Identity {
         let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.distinguished_name = DistinguishedName::new();
@@ -107,6 +132,7 @@ impl Authority {
         ];
         let serial = SerialNumber::from(0x80 + number());
         params.serial_number = Some(serial.clone());
+        adapt(&mut params);
 
         let key = KeyPair::generate_for(self.algorithm).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();

@@ -1,21 +1,24 @@
-//! Signs certificates. The time is an argument, and files are passed as text.
+//! Signs certificates. The time is an argument, and files are passed as their contents.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
     SerialNumber, date_time_ymd,
 };
 use sha2::{Digest as _, Sha256};
+use stentor_conventions::pem;
+use stentor_conventions::tls::files::{self, FileError};
 use x509_parser::der_parser::asn1_rs::Tag;
-use x509_parser::pem::{Pem, parse_x509_pem};
 use x509_parser::prelude::{
     CertificateRevocationList, FromDer as _, ParsedExtension, X509Certificate,
 };
 
 use super::subject::Subject;
+use super::{CA_CERTIFICATE, CA_KEY, CA_REVOKED};
 use crate::failure::CliFailure;
 
 /// How far the start of a certificate's validity is backdated, since clocks may differ.
@@ -27,7 +30,9 @@ const CA_NAME_PREFIX: &str = "Stentor CA ";
 /// Reason why a certificate can't be signed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    #[error("ca.key is not an unencrypted private key in PEM format ({0})")]
+    #[error("{0} can't be used: {1}")]
+    File(&'static str, #[source] FileError),
+    #[error("ca.key has a key of an unsupported kind ({0})")]
     Key(#[source] rcgen::Error),
     #[error("ca.crt has no certificate for the key in ca.key")]
     Mismatch,
@@ -37,7 +42,7 @@ pub(super) enum Error {
     UnsupportedName,
     #[error("the CA has expired: extend it with `cert renew --ca`")]
     Expired,
-    #[error("it is not a certificate in PEM format")]
+    #[error("it is not a valid certificate")]
     NotCertificate,
     #[error("it belongs to another CA")]
     OtherAuthority,
@@ -45,7 +50,7 @@ pub(super) enum Error {
     ForeignCertificate,
     #[error("only a ca.crt that `cert ca` created can be renewed")]
     ForeignAuthority,
-    #[error("ca.crl is not a list of revoked certificates in PEM format")]
+    #[error("ca.crl is not a valid list of revoked certificates")]
     NotRevocationList,
     #[error("can't create a certificate: {0}")]
     Signing(#[from] rcgen::Error),
@@ -147,7 +152,7 @@ impl Authority {
         let name = self.params.distinguished_name.get(&DnType::CommonName);
         let is_ours =
             matches!(name, Some(DnValue::Utf8String(name)) if name.starts_with(CA_NAME_PREFIX));
-        if !is_ours || blocks(&self.pem).count() != 1 {
+        if !is_ours || !pem::blocks(self.pem.as_bytes()).is_ok_and(|blocks| blocks.len() == 1) {
             return Err(Error::ForeignAuthority);
         }
 
@@ -166,17 +171,19 @@ impl Authority {
         params.serial_number = Some(serial_number_from_time(now));
         set_lifetime(&mut params, now, now + validity);
 
-        Authority::load(&params.self_signed(key)?.pem(), &key.serialize_pem())
+        Authority::load(params.self_signed(key)?.der(), key.serialized_der())
     }
 
-    /// Loads a CA, possibly one created by another tool. If `pem` has several certificates for `key`, uses the one that
-    /// expires last.
-    pub(super) fn load(pem: &str, key: &str) -> Result<Authority, Error> {
-        let key = KeyPair::from_pem(key).map_err(Error::Key)?;
-        let blocks: Vec<Pem> = blocks(pem).collect();
-        let ca_certificate = blocks
+    /// Loads a CA, possibly one created by another tool. Of several certificates for `key`, uses the one that expires
+    /// last.
+    pub(super) fn load(certificates: &[u8], key: &[u8]) -> Result<Authority, Error> {
+        let key = files::private_key(key).map_err(|cause| Error::File(CA_KEY, cause))?;
+        let key = KeyPair::try_from(&key).map_err(Error::Key)?;
+        let certificates = files::certificates(certificates)
+            .map_err(|cause| Error::File(CA_CERTIFICATE, cause))?;
+        let ca_certificate = certificates
             .iter()
-            .filter_map(|block| block.parse_x509().ok())
+            .filter_map(|der| parse(der))
             .filter(|certificate| {
                 certificate.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
             })
@@ -196,8 +203,8 @@ impl Authority {
         }
 
         Ok(Authority {
-            // This text is handed to every client, so strip anything else from it, such as a private key.
-            pem: only_certificates(pem),
+            // This text is handed to every client, so it must have nothing else from the file, such as a private key.
+            pem: certificates.iter().map(|der| to_pem(der)).collect(),
             raw_name: ca_certificate.subject().as_raw().to_vec(),
             params,
             key,
@@ -229,7 +236,7 @@ impl Authority {
 
         // Check that the issuer's name matches the CA's byte for byte, as verifiers require. Not every name survives
         // being decoded and encoded again.
-        self.subject_of(&certificate)
+        self.subject_of(certificate.as_bytes())
             .map_err(|_| Error::UnsupportedName)?;
 
         Ok(Issued {
@@ -243,7 +250,7 @@ impl Authority {
     /// Returns a signed revocation list that adds `serials` to the entries of `existing_list`.
     pub(super) fn revoke(
         &self,
-        existing_list: Option<&str>,
+        existing_list: Option<&[u8]>,
         serials: &[Serial],
         now: SystemTime,
     ) -> Result<String, Error> {
@@ -281,9 +288,12 @@ impl Authority {
     }
 
     /// Returns the subject of a certificate that names this CA as its issuer.
-    pub(super) fn subject_of(&self, pem: &str) -> Result<Subject, Error> {
-        let block = blocks(pem).next().ok_or(Error::NotCertificate)?;
-        let certificate = block.parse_x509().map_err(|_| Error::NotCertificate)?;
+    pub(super) fn subject_of(&self, file: &[u8]) -> Result<Subject, Error> {
+        let chain = files::certificates(file).map_err(|cause| Error::File("it", cause))?;
+        let certificate = chain
+            .first()
+            .and_then(|der| parse(der))
+            .ok_or(Error::NotCertificate)?;
         if certificate.issuer().as_raw() != self.raw_name {
             return Err(Error::OtherAuthority);
         }
@@ -292,46 +302,49 @@ impl Authority {
     }
 }
 
-/// Returns the entries of a revocation list in PEM format.
-fn read_revocation_list(pem: &str) -> Result<Vec<RevokedCertParams>, Error> {
-    let (_, block) = parse_x509_pem(pem.as_bytes()).map_err(|_| Error::NotRevocationList)?;
-    let (_, list) = CertificateRevocationList::from_der(&block.contents)
-        .map_err(|_| Error::NotRevocationList)?;
-
-    let entries = list
-        .iter_revoked_certificates()
-        .map(|entry| RevokedCertParams {
-            serial_number: serial_number(entry.raw_serial()),
-            revocation_time: entry.revocation_date.to_datetime(),
-            reason_code: None,
-            invalidity_date: None,
-        });
-    Ok(entries.collect())
+/// Returns the entries of all revocation lists in a file.
+fn read_revocation_list(file: &[u8]) -> Result<Vec<RevokedCertParams>, Error> {
+    let mut entries = Vec::new();
+    for der in files::revocation_lists(file).map_err(|cause| Error::File(CA_REVOKED, cause))? {
+        let Ok(([], list)) = CertificateRevocationList::from_der(&der) else {
+            return Err(Error::NotRevocationList);
+        };
+        entries.extend(
+            list.iter_revoked_certificates()
+                .map(|entry| RevokedCertParams {
+                    serial_number: serial_number(entry.raw_serial()),
+                    revocation_time: entry.revocation_date.to_datetime(),
+                    reason_code: None,
+                    invalidity_date: None,
+                }),
+        );
+    }
+    Ok(entries)
 }
 
-/// Returns the text of the certificates in a PEM file.
-fn only_certificates(pem: &str) -> String {
-    let mut certificates = String::new();
-    for part in pem.split_inclusive("-----END CERTIFICATE-----") {
-        if let Some(start) = part.rfind("-----BEGIN CERTIFICATE-----") {
-            certificates.push_str(&part[start..]);
-            certificates.push('\n');
-        }
-    }
-    certificates
+/// Encodes a certificate in PEM format.
+fn to_pem(certificate: &[u8]) -> String {
+    // These many bytes make the usual line of 64 characters.
+    const BYTES_PER_LINE: usize = 48;
+
+    let lines: Vec<_> = certificate
+        .chunks(BYTES_PER_LINE)
+        .map(|line| BASE64_STANDARD.encode(line))
+        .collect();
+    let body = lines.join("\n");
+    format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n")
+}
+
+/// Parses a certificate in DER.
+pub(super) fn parse(certificate: &[u8]) -> Option<X509Certificate<'_>> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some(parsed)
 }
 
 /// Returns when a certificate expires.
 pub(super) fn expiry_of(certificate: &X509Certificate<'_>) -> SystemTime {
     let unix_seconds = certificate.validity().not_after.timestamp();
     UNIX_EPOCH + Duration::from_secs(unix_seconds.try_into().unwrap_or(0))
-}
-
-/// Decodes the certificates in a PEM file, up to the first invalid block.
-pub(super) fn blocks(pem: &str) -> impl Iterator<Item = Pem> {
-    Pem::iter_from_buffer(pem.as_bytes())
-        .map_while(Result::ok)
-        .filter(|block| block.label == "CERTIFICATE")
 }
 
 /// Converts a certificate's subject to rcgen's type, preserving the string encodings where possible.

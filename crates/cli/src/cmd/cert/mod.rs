@@ -1,6 +1,7 @@
 //! `cert`: manages a certificate authority, and the certificates of members and clients.
 
 mod authority;
+mod check;
 mod subject;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use stentor_client::raw::settings::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
+use stentor_conventions::tls::files;
 
 use self::authority::{Authority, Issued, Serial};
 use self::subject::Subject;
@@ -99,12 +101,26 @@ enum CertCommand {
     },
     /// Revoke all certificates that these members and users have received so far
     #[command(after_help = "\
-This writes the file ca.crl. The revocation takes effect only once you have copied that file into the --cert-dir of \
-every member and relay, and have restarted them one at a time.")]
+This writes the file ca.crl. The revocation takes effect once you have copied that file into the --cert-dir of \
+every member and relay. They then close the connections of these certificates, and need no restart.")]
     Revoke {
         /// Members and users
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
+    },
+    /// Check that a server accepts these certificates of clients, whichever tool has created them
+    #[command(after_help = "\
+This needs neither a server nor any key. It doesn't check revocation lists, or flags that allow only some names.
+
+Example:
+  stentorctl cert check /etc/etcd/ca.crt clients/*.crt")]
+    Check {
+        /// File with the authorities that the server trusts, as in its --trusted-ca-file
+        #[arg(value_name = "CA_FILE")]
+        authorities: PathBuf,
+        /// Files with a client's certificate, followed by any intermediate certificates
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
     },
 }
 
@@ -155,6 +171,7 @@ impl CaDirectory {
             }
             CertCommand::Renew { names, ca } => self.renew(names, ca),
             CertCommand::Revoke { names } => self.revoke(&names),
+            CertCommand::Check { authorities, files } => check::run(&authorities, &files, self.now),
         }
     }
 
@@ -227,7 +244,7 @@ impl CaDirectory {
 
     fn revoke(&self, names: &[String]) -> Result<()> {
         let authority = self.load_authority()?;
-        let issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
+        let issued = self.read_issued()?;
         let mut serials = Vec::new();
         for name in names {
             serials.extend(self.serials_of(name, &issued)?);
@@ -242,7 +259,7 @@ impl CaDirectory {
 
         show(format!(
             "Revoked the certificates of {}. Replace them with `cert renew`, or delete their directories\n\
-             Copy {} to the --cert-dir of all members and relays, and restart them one at a time\n",
+             Copy {} to the --cert-dir of all members and relays. They need no restart\n",
             names.join(", "),
             self.path.join(CA_REVOKED).display()
         ))
@@ -272,7 +289,7 @@ impl CaDirectory {
     /// Issues a certificate for each subject, and writes it to the subject's directory.
     fn issue(&self, authority: &Authority, subjects: &Subjects) -> Result<()> {
         let validity = self.valid_for.unwrap_or(VALIDITY);
-        let mut issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
+        let mut issued = self.read_issued()?;
         let revoked = self.read_optional(CA_REVOKED)?;
 
         for (name, subject) in subjects {
@@ -330,8 +347,19 @@ impl CaDirectory {
         })
     }
 
+    /// Returns the text of [`CA_ISSUED`], with a line end after each line.
+    fn read_issued(&self) -> Result<String> {
+        let contents = self.read_optional(CA_ISSUED)?.unwrap_or_default();
+        let text = String::from_utf8(contents).map_err(|cause| {
+            let path = self.path.join(CA_ISSUED);
+            CliFailure::error(format!("can't read {}: {cause}", path.display()))
+        })?;
+        // An editor may have removed the last line end, and the next entry would then spoil two.
+        Ok(text.lines().flat_map(|line| [line, "\n"]).collect())
+    }
+
     /// Reads a file of the CA that may not exist yet.
-    fn read_optional(&self, name: &str) -> Result<Option<String>> {
+    fn read_optional(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let path = self.path.join(name);
         let exists = path.try_exists().map_err(io_failure("read", &path))?;
         if !exists {
@@ -403,8 +431,10 @@ fn initial_subjects(members: &[String], clients: &[String]) -> Result<Subjects> 
 
 /// Returns the earliest expiry of the certificates in a file, or `None` if the file can't be read.
 pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
-    authority::blocks(&read(path).ok()?)
-        .filter_map(|block| Some(authority::expiry_of(&block.parse_x509().ok()?)))
+    files::certificates(&read(path).ok()?)
+        .ok()?
+        .iter()
+        .filter_map(|der| Some(authority::expiry_of(&authority::parse(der)?)))
         .min()
 }
 
@@ -419,15 +449,15 @@ fn refuse_existing(dir: &Path, files: [&str; 2], advice: &str) -> Result<()> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).map_err(io_failure("read", path))
+fn read(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).map_err(io_failure("read", path))
 }
 
 /// Writes a file atomically and durably. Creates its directory if necessary.
-fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
+fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>, mode: u32) -> Result<()> {
     let path = dir.join(name);
     fs::create_dir_all(dir).map_err(io_failure("write", &path))?;
-    stentor_conventions::durable::replace(&path, text.as_bytes(), mode)
+    stentor_conventions::durable::replace(&path, contents.as_ref(), mode)
         .map_err(io_failure("write", &path))?;
 
     // Set the mode explicitly, since the umask might keep the server's user from reading a certificate.

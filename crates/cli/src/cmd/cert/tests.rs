@@ -188,6 +188,9 @@ fn revoking_covers_renewed_certificates_and_keeps_earlier_entries() {
 
     run(dir, 0, "ca --members m --clients a,b").unwrap();
     let first = serial("a");
+    // Some editors remove the last line end.
+    let issued = fs::read_to_string(dir.join(CA_ISSUED)).unwrap();
+    fs::write(dir.join(CA_ISSUED), issued.trim_end()).unwrap();
     run(dir, 1, "renew a").unwrap();
     run(dir, 2, "revoke a").unwrap();
     run(dir, 3, "revoke a b").unwrap();
@@ -199,7 +202,11 @@ fn revoking_covers_renewed_certificates_and_keeps_earlier_entries() {
     }
 
     fs::write(dir.join(CA_REVOKED), "damaged").unwrap();
-    assert!(run(dir, 5, "revoke m").unwrap_err().contains("not a list"));
+    assert!(
+        run(dir, 5, "revoke m")
+            .unwrap_err()
+            .contains("no list of revoked")
+    );
 }
 
 #[test]
@@ -220,7 +227,7 @@ fn a_ca_of_another_tool_signs_but_is_not_renewed() {
     run(dir, 0, "client a").unwrap();
     assert_eq!(
         read(&dir.join("a/ca.crt")).unwrap(),
-        certificate,
+        certificate.as_bytes(),
         "the key of the CA is not copied"
     );
 

@@ -61,9 +61,6 @@ pub(crate) fn from_io(error: io::Error) -> DatabaseError {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             "`sslrootcert` must have the authority of the server's certificate"
         }
-        Some(refusal) if stentor_conventions::tls::is_version_1(refusal) => {
-            "the server's certificate has X.509 version 1; sign it again, with a subjectAltName"
-        }
         _ => return DatabaseError::new(kind_of_io(&error), error),
     };
 

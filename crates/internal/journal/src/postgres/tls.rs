@@ -6,11 +6,11 @@ use std::sync::Arc;
 use aws_lc_rs::digest;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, ClientConfig, InconsistentKeys, RootCertStore};
-use stentor_conventions::tls::{CertificatePolicy, Chain, Trust, server_verifier};
+use rustls::{CertificateError, ClientConfig};
+use stentor_conventions::tls::files::{self, FileError};
+use stentor_conventions::tls::{CertificatePolicy, Trust, Verifier, certified_key};
 use x509_parser::certificate::X509Certificate;
 
 use super::settings::{ConfiguredFile, Host, SettingsError, SslMode, TlsSettings, invalid};
@@ -27,8 +27,8 @@ pub(crate) fn configure(
     }
 
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let verifier = server_verifier(load_trust(settings)?, LibpqPolicy(settings.mode), &provider)
-        .map_err(|error| settings.revoked.unusable(error))?;
+    let verifier =
+        Verifier::of_servers(load_trust(settings)?, LibpqPolicy(settings.mode), &provider);
     let identity = load_identity(settings, &provider)?;
 
     let versions = if settings.needs_tls13 {
@@ -40,7 +40,7 @@ pub(crate) fn configure(
         .with_protocol_versions(versions)
         .map_err(|_| invalid("ssl_min_protocol_version", "a version that rustls supports"))?
         .dangerous()
-        .with_custom_certificate_verifier(verifier);
+        .with_custom_certificate_verifier(Arc::new(verifier));
 
     let mut config = match identity {
         Some(identity) => {
@@ -53,17 +53,17 @@ pub(crate) fn configure(
     Ok(Some(Arc::new(config)))
 }
 
-/// Returns the items of a PEM file, or nothing if it is a default file that isn't there.
-fn read_pem<T: PemObject>(file: &ConfiguredFile) -> Result<Vec<T>, SettingsError> {
-    let Some(pem) = file.read()? else {
-        return Ok(Vec::new());
+/// Reads and parses a file. Returns `None` if it is a default file that isn't there.
+fn read<T>(
+    file: &ConfiguredFile,
+    parse: fn(&[u8]) -> Result<T, FileError>,
+) -> Result<Option<T>, SettingsError> {
+    let Some(contents) = file.read()? else {
+        return Ok(None);
     };
-
-    // The parser's errors quote lines of the file, which may be a key.
-    match T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>() {
-        Ok(items) if !items.is_empty() => Ok(items),
-        _ => Err(file.unusable("it isn't in PEM format, is encrypted, or contains something else")),
-    }
+    parse(&contents)
+        .map(Some)
+        .map_err(|error| file.unusable(error))
 }
 
 /// Returns the client's certificate, if it has one.
@@ -71,51 +71,49 @@ fn load_identity(
     settings: &TlsSettings,
     provider: &CryptoProvider,
 ) -> Result<Option<CertifiedKey>, SettingsError> {
-    let chain = read_pem(&settings.certificate)?;
-    if chain.is_empty() {
+    let Some(chain) = read(&settings.certificate, files::certificates)? else {
         return Ok(None);
-    }
+    };
+    let key = read(&settings.key, files::private_key)?
+        .ok_or_else(|| invalid("sslkey", "the file with the key of `sslcert`"))?;
 
-    let key: Option<PrivateKeyDer<'_>> = read_pem(&settings.key)?.pop();
-    let key = key.ok_or_else(|| invalid("sslkey", "the file with the key of `sslcert`"))?;
-    let key = provider
-        .key_provider
-        .load_private_key(key)
-        .map_err(|error| settings.key.unusable(error))?;
-
-    let identity = CertifiedKey::new(chain, key);
-    // Other errors mean that rustls can't parse the certificate, which the server may accept all the same.
-    if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-        return Err(settings.key.unusable("it isn't the key of `sslcert`"));
-    }
-    Ok(Some(identity))
+    certified_key(chain, key, provider)
+        .map(Some)
+        .map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => {
+                settings.key.unusable("it isn't the key of `sslcert`")
+            }
+            rustls::Error::InvalidCertificate(_) => settings.certificate.unusable(error),
+            _ => settings.key.unusable(error),
+        })
 }
 
 /// Loads the trusted authorities, or returns `None` if any certificate is accepted. As in libpq, an existing
 /// `sslrootcert` file is enforced in every mode.
 fn load_trust(settings: &TlsSettings) -> Result<Option<Trust>, SettingsError> {
     let certificates = match &settings.authorities {
-        Some(file) => read_pem(file)?,
+        Some(file) => read(file, files::certificates)?.unwrap_or_default(),
         None => rustls_native_certs::load_native_certs().certs,
     };
     if certificates.is_empty() && settings.mode < SslMode::VerifyCa {
         return Ok(None);
     }
 
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates.iter().cloned());
-    if roots.is_empty() {
+    let mut trust = Trust::default();
+    trust.add_valid(certificates);
+    if trust.is_empty() {
         return Err(invalid(
             "sslrootcert",
             "a file with the server's authority, or `system` if that trusts any",
         ));
     }
 
-    Ok(Some(Trust {
-        roots,
-        certificates,
-        crls: read_pem(&settings.revoked)?,
-    }))
+    for list in read(&settings.revoked, files::revocation_lists)?.unwrap_or_default() {
+        trust
+            .add_revocation_list(&list)
+            .map_err(|error| settings.revoked.unusable(error))?;
+    }
+    Ok(Some(trust))
 }
 
 /// The rules in which libpq differs from etcd.
@@ -123,40 +121,15 @@ fn load_trust(settings: &TlsSettings) -> Result<Option<Trust>, SettingsError> {
 struct LibpqPolicy(SslMode);
 
 impl CertificatePolicy for LibpqPolicy {
-    /// Accepts a server certificate that is itself in `sslrootcert` if it is self-signed and currently valid. `openssl
-    /// req -x509` creates such certificates, which webpki rejects because they are marked as authorities. Any other
-    /// certificate needs a verified chain.
-    fn check_chain(
-        &self,
-        certificate: &CertificateDer<'_>,
-        chain: Chain,
-    ) -> Result<(), rustls::Error> {
-        let parsed = parse(certificate)?;
-        let is_self_signed = parsed.issuer().as_raw() == parsed.subject().as_raw();
-        if !chain.is_listed || !is_self_signed {
-            return chain.verified;
-        }
-
-        if parsed.validity().is_valid() {
-            Ok(())
-        } else {
-            Err(CertificateError::Expired.into())
-        }
+    /// A server certificate that is itself in `sslrootcert` needs no issuer only if it is self-signed.
+    fn trusts_directly(&self, certificate: &CertificateDer<'_>) -> bool {
+        parse(certificate).is_ok_and(|parsed| parsed.issuer().as_raw() == parsed.subject().as_raw())
     }
 
     /// Only `verify-full` checks the name, and it also accepts a common name.
     fn waives_name(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
         self.0 != SslMode::VerifyFull
             || parse(certificate).is_ok_and(|parsed| has_only_common_name(&parsed, &name.to_str()))
-    }
-
-    /// Also reads certificates of X.509 version 1, which the commands in PostgreSQL's manual make.
-    fn public_key<'a>(
-        &self,
-        certificate: &'a CertificateDer<'_>,
-    ) -> Result<Option<SubjectPublicKeyInfoDer<'a>>, CertificateError> {
-        let public_key = parse(certificate)?.tbs_certificate.subject_pki;
-        Ok(Some(public_key.raw.into()))
     }
 }
 

@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::ServerConfig;
-use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor as Hello, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use stentor_conventions::debug_fields;
+use stentor_conventions::tls::Verifier;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::addresses::{self, AddressMismatch};
-use super::authorities::Side;
 use super::describe::with_readable_message;
 use super::error::TlsError;
 use super::material::TlsMaterial;
 use super::protocols::{provider, versions};
-use super::reloading::Reloading;
+use super::reloading::{Reloading, Settings};
+use super::revocable::Revocable;
 use super::rules::Rules;
 use crate::tls_config::TlsConfig;
 
@@ -85,7 +85,7 @@ impl Acceptor {
         &self,
         stream: S,
         from: SocketAddr,
-    ) -> Result<TlsStream<S>, HandshakeRefusal>
+    ) -> Result<Revocable<TlsStream<S>>, HandshakeRefusal>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -96,19 +96,20 @@ impl Acceptor {
             Err(error) => return Err(with_readable_message(error).into()),
         };
 
-        let config = self.server.current().await;
+        let settings = self.server.current().await;
         let stream = hello
-            .into_stream(config)
+            .into_stream(Arc::clone(&settings.rustls))
             .await
             .map_err(with_readable_message)?;
 
         let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
         if self.compares_addresses
-            && let Some([certificate, ..]) = session.peer_certificates()
+            && let Some(certificate) = chain.first()
         {
             addresses::compare(certificate, from.ip(), (self.members)()).await?;
         }
-        Ok(stream)
+        Ok(self.server.supervise(stream, chain, &settings))
     }
 }
 
@@ -125,7 +126,7 @@ fn is_disconnect(error: &io::Error) -> bool {
 pub(super) fn server_config(
     config: &TlsConfig,
     material: &TlsMaterial,
-) -> Result<ServerConfig, TlsError> {
+) -> Result<Settings<ServerConfig>, TlsError> {
     let certified_key = material.certificate.certified()?;
     // Also check the certificate for outgoing connections, so that an invalid one is reported early.
     material.as_client().certified()?;
@@ -133,7 +134,8 @@ pub(super) fn server_config(
     let builder = ServerConfig::builder_with_provider(provider(&config.protocols))
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?;
-    let builder = match client_verifier(config, material)? {
+    let verifier = client_verifier(config, material)?.map(Arc::new);
+    let builder = match verifier.clone() {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
@@ -144,20 +146,22 @@ pub(super) fn server_config(
     // Session resumption would skip the verification of the client's certificate, which may have expired since.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    Ok(server)
+    Ok(Settings {
+        rustls: Arc::new(server),
+        verifier,
+    })
 }
 
 /// Returns `None` if clients need no certificate.
 pub(super) fn client_verifier(
     config: &TlsConfig,
     material: &TlsMaterial,
-) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+) -> Result<Option<Verifier>, TlsError> {
     let Some(trust) = material.trust()? else {
         return Ok(None);
     };
 
-    let rules = Rules::new(config, material, trust.clone(), Side::Client)?;
-    stentor_conventions::tls::client_verifier(trust, rules, &provider(&config.protocols))
-        .map(Some)
-        .map_err(TlsError::settings)
+    let rules = Rules::new(config, material)?;
+    let provider = provider(&config.protocols);
+    Ok(Some(Verifier::of_clients(trust, rules, &provider)))
 }

@@ -8,17 +8,17 @@ use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use stentor_conventions::debug_fields;
-use stentor_conventions::tls::{EtcdPolicy, server_verifier};
+use stentor_conventions::tls::{EtcdPolicy, Verifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::authorities::Side;
 use super::describe::with_readable_message;
 use super::error::TlsError;
 use super::material::TlsMaterial;
 use super::protocols::{provider, versions};
-use super::reloading::Reloading;
+use super::reloading::{Reloading, Settings};
+use super::revocable::Revocable;
 use super::rules::Rules;
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
@@ -48,7 +48,7 @@ impl PeerConnector {
     /// # Errors
     /// Fails if the certificate of either side is refused, or if the peer doesn't speak TLS. If the peer refuses this
     /// member's certificate, the error may only appear when reading from the connection.
-    pub async fn connect<S>(&self, stream: S, host: &str) -> io::Result<TlsStream<S>>
+    pub async fn connect<S>(&self, stream: S, host: &str) -> io::Result<Revocable<TlsStream<S>>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -59,39 +59,50 @@ impl PeerConnector {
             )
         })?;
 
-        let connector = TlsConnector::from(self.0.current().await);
-        connector
+        let settings = self.0.current().await;
+        let stream = TlsConnector::from(Arc::clone(&settings.rustls))
             .connect(name, stream)
             .await
-            .map_err(with_readable_message)
+            .map_err(with_readable_message)?;
+
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        Ok(self.0.supervise(stream, chain, &settings))
     }
 }
 
 // Hides the fields, since they contain the private key.
 debug_fields!(PeerConnector {});
 
-fn client_config(config: &TlsConfig, material: &TlsMaterial) -> Result<ClientConfig, TlsError> {
+fn client_config(
+    config: &TlsConfig,
+    material: &TlsMaterial,
+) -> Result<Settings<ClientConfig>, TlsError> {
     let provider = provider(&config.protocols);
     let certified_key = material.as_client().certified()?;
 
-    let verifier = match (material.trust()?, &config.certificate) {
+    let verifier = Arc::new(match (material.trust()?, &config.certificate) {
         (Some(trust), _) => {
-            let rules = Rules::new(config, material, trust.clone(), Side::Server)?;
-            server_verifier(Some(trust), rules, &provider)
+            Verifier::of_servers(Some(trust), Rules::new(config, material)?, &provider)
         }
-        (None, OwnCertificate::SelfSigned { .. }) => server_verifier(None, EtcdPolicy, &provider),
+        (None, OwnCertificate::SelfSigned { .. }) => {
+            Verifier::of_servers(None, EtcdPolicy, &provider)
+        }
         (None, OwnCertificate::Files(_)) => return Err(TlsError::NoAuthority),
-    };
+    });
 
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?
         .dangerous()
-        .with_custom_certificate_verifier(verifier.map_err(TlsError::settings)?)
+        .with_custom_certificate_verifier(verifier.clone())
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
 
     client.alpn_protocols = vec![ALPN.to_vec()];
     // Session resumption would skip the verification of certificates that may have changed since.
     client.resumption = Resumption::disabled();
-    Ok(client)
+    Ok(Settings {
+        rustls: Arc::new(client),
+        verifier: config.trusted_ca.is_some().then_some(verifier),
+    })
 }

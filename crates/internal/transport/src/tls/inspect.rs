@@ -5,13 +5,14 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use rustls::pki_types::UnixTime;
+use stentor_conventions::tls::describe;
 
 use super::accepting::{client_verifier, server_config};
 use super::addresses::CertificateNames;
 use super::error::TlsError;
 use super::expiry::WARNING_TIME;
 use super::material::{TlsFile, TlsMaterial};
-use super::{describe, rules};
+use super::rules;
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
 /// Returns the host names for which the first certificate in a file is valid, and then its addresses.
@@ -21,8 +22,7 @@ use crate::tls_config::{OwnCertificate, TlsConfig};
 pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
     let file = TlsFile::read(file)?;
     let chain = file.certificates()?;
-    let parsed =
-        rules::parse(&chain[0]).map_err(|why| file.unusable(describe::certificate(&why)))?;
+    let parsed = rules::parse(&chain[0]).map_err(|why| file.unusable(describe(&why)))?;
 
     let CertificateNames { addresses, names } = CertificateNames::of(&parsed);
     Ok(names
@@ -38,8 +38,8 @@ pub fn certified_hosts(file: &Path) -> Result<Vec<String>, TlsError> {
 /// Returns the first problem.
 pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(), TlsError> {
     let OwnCertificate::Files(own_files) = &config.certificate else {
-        if let Some(path) = &config.crl {
-            TlsFile::read(path)?;
+        if let Some(file) = TlsMaterial::read_crl(config)? {
+            file.crls()?;
         }
         if let Some(path) = &config.trusted_ca {
             TlsFile::read(path)?.certificates()?;
@@ -101,13 +101,12 @@ pub fn check_as_member(config: &TlsConfig) -> Result<(), TlsError> {
 
     let presented = material.as_client();
     let chain = presented.certified()?.cert;
-    let why = match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
-        Ok(_) => return Ok(()),
-        Err(rustls::Error::InvalidCertificate(why)) => describe::certificate(&why),
-        Err(why) => why.to_string(),
-    };
-
-    Err(presented.certificate.unusable(format!(
-        "members with these settings would refuse it, because {why}"
-    )))
+    verifier
+        .check(&chain[0], &chain[1..], None, UnixTime::now())
+        .map_err(|why| {
+            presented.certificate.unusable(format!(
+                "members with these settings would refuse it, because {}",
+                describe(&why)
+            ))
+        })
 }

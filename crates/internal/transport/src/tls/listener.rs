@@ -173,10 +173,7 @@ async fn negotiate(
     }
 
     let stream = acceptor.accept(stream, plain.peer).await?;
-    let (_, session) = stream.get_ref();
-    let certificate_name = session
-        .peer_certificates()
-        .and_then(|chain| common_name(chain.first()?));
+    let certificate_name = stream.certificate().and_then(common_name);
     Ok(Accepted {
         stream: Box::new(stream),
         certificate_name,

@@ -1,24 +1,21 @@
 //! Contents of certificate and key files.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use rustls::sign::CertifiedKey;
-use stentor_conventions::tls::Trust;
+use stentor_conventions::tls::{Trust, certified_key, describe, files};
 
 use super::error::TlsError;
-use super::{describe, self_signed};
-use crate::tls_config::{FilePair, OwnCertificate, TlsConfig};
-
-/// Beginning of a PEM block. Files without one are treated as DER.
-const PEM_BEGIN: &[u8] = b"-----BEGIN ";
+use super::self_signed;
+use crate::tls_config::{CrlFile, FilePair, OwnCertificate, TlsConfig};
 
 /// Contents of the files in the settings when they were last read. Comparing two values shows whether a file has
 /// changed.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct TlsMaterial {
     /// The certificate for incoming connections.
     pub(super) certificate: Pair,
@@ -28,14 +25,14 @@ pub(super) struct TlsMaterial {
 }
 
 /// A certificate and its private key in PEM.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Pair {
     pub(super) certificate: TlsFile,
     pub(super) key: TlsFile,
 }
 
 /// A file as it was read.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct TlsFile {
     pub(super) path: PathBuf,
     pub(super) bytes: Vec<u8>,
@@ -44,6 +41,28 @@ pub(super) struct TlsFile {
 impl TlsMaterial {
     /// Reads all files, and generates the self-signed certificate if it is missing or expired. Blocks on the disk.
     pub(super) fn read(config: &TlsConfig) -> Result<TlsMaterial, TlsError> {
+        Ok(TlsMaterial {
+            crl: TlsMaterial::read_crl(config)?,
+            ..TlsMaterial::read_without_crl(config)?
+        })
+    }
+
+    /// Reads the revocation list, if there is one.
+    pub(super) fn read_crl(config: &TlsConfig) -> Result<Option<TlsFile>, TlsError> {
+        match &config.crl {
+            None => Ok(None),
+            Some(CrlFile::Required(path)) => TlsFile::read(path).map(Some),
+            Some(CrlFile::Optional(path)) => match TlsFile::read(path) {
+                Err(TlsError::Read { cause, .. }) if cause.kind() == io::ErrorKind::NotFound => {
+                    Ok(None)
+                }
+                file => file.map(Some),
+            },
+        }
+    }
+
+    /// Like [`TlsMaterial::read`], but leaves out the revocation list.
+    pub(super) fn read_without_crl(config: &TlsConfig) -> Result<TlsMaterial, TlsError> {
         let certificate = match &config.certificate {
             OwnCertificate::Files(files) => Pair::read(files)?,
             OwnCertificate::SelfSigned {
@@ -61,7 +80,7 @@ impl TlsMaterial {
                 .as_deref()
                 .map(TlsFile::read)
                 .transpose()?,
-            crl: config.crl.as_deref().map(TlsFile::read).transpose()?,
+            crl: None,
         })
     }
 
@@ -77,7 +96,7 @@ impl TlsMaterial {
         };
         Trust::new(file.certificates()?)
             .map(Some)
-            .map_err(|why| file.unusable(why))
+            .map_err(|why| file.unusable(describe(&why)))
     }
 }
 
@@ -93,24 +112,20 @@ impl Pair {
     pub(super) fn certified(&self) -> Result<CertifiedKey, TlsError> {
         let Pair { certificate, key } = self;
         let chain = certificate.certificates()?;
-        let der = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|why| key.unusable(why))?;
+        let der = files::private_key(&key.bytes).map_err(|why| key.unusable(why))?;
 
-        CertifiedKey::from_der(chain, der, &aws_lc_rs::default_provider()).map_err(
-            |why| match why {
-                rustls::Error::InconsistentKeys(_) => key.unusable(format!(
-                    "it is not the key of {}",
-                    certificate.path.display()
-                )),
-                rustls::Error::InvalidCertificate(why) => {
-                    certificate.unusable(describe::certificate(&why))
-                }
-                // rustls reports a key that is too short like one that it can't parse.
-                rustls::Error::General(why) => {
-                    key.unusable(format!("{why}; an RSA key needs at least 2048 bits"))
-                }
-                why => key.unusable(why),
-            },
-        )
+        certified_key(chain, der, &aws_lc_rs::default_provider()).map_err(|why| match why {
+            rustls::Error::InconsistentKeys(_) => key.unusable(format!(
+                "it is not the key of {}",
+                certificate.path.display()
+            )),
+            rustls::Error::InvalidCertificate(why) => certificate.unusable(describe(&why)),
+            // rustls reports a key that is too short like one that it can't parse.
+            rustls::Error::General(why) => {
+                key.unusable(format!("{why}; an RSA key needs at least 2048 bits"))
+            }
+            why => key.unusable(why),
+        })
     }
 }
 
@@ -125,28 +140,12 @@ impl TlsFile {
 
     /// Parses the certificates. There is at least one.
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        self.pem_items("certificate")
+        files::certificates(&self.bytes).map_err(|why| self.unusable(why))
     }
 
     /// Parses the certificate revocation lists.
     pub(super) fn crls(&self) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-        let is_pem = self
-            .bytes
-            .windows(PEM_BEGIN.len())
-            .any(|window| window == PEM_BEGIN);
-        if !is_pem {
-            return Ok(vec![self.bytes.clone().into()]);
-        }
-        self.pem_items("list of revoked certificates")
-    }
-
-    fn pem_items<T: PemObject>(&self, what: &str) -> Result<Vec<T>, TlsError> {
-        match T::pem_slice_iter(&self.bytes).collect::<Result<Vec<_>, _>>() {
-            Ok(items) if items.is_empty() => {
-                Err(self.unusable(format!("there is no {what} in it")))
-            }
-            items => items.map_err(|why| self.unusable(why)),
-        }
+        files::revocation_lists(&self.bytes).map_err(|why| self.unusable(why))
     }
 
     pub(super) fn unusable(&self, why: impl ToString) -> TlsError {

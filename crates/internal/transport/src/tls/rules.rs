@@ -3,18 +3,14 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, OtherError};
-use stentor_conventions::tls::{CertificatePolicy, Trust};
+use stentor_conventions::tls::{CertificatePolicy, Side, check_issuers, check_name};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
-use super::authorities::{Authorities, Side};
 use super::error::TlsError;
 use super::material::{TlsFile, TlsMaterial};
-use super::protocols::provider;
 use crate::tls_config::{Allowed, TlsConfig};
 
 /// The policy of a server: the rules of etcd, and the requirements that its flags add.
@@ -23,14 +19,11 @@ pub(super) struct Rules {
     /// Serial numbers of revoked certificates, regardless of the issuer, as in etcd.
     revoked: HashSet<Vec<u8>>,
     allowed: Allowed,
-    authorities: Authorities,
 }
 
 /// Reason for refusing a certificate with a valid signature.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Violation {
-    #[error("its issuer {name:?} {flaw}")]
-    Issuer { name: String, flaw: &'static str },
     #[error("the common name {0:?} is not allowed")]
     CommonName(String),
     #[error("none of its host names is allowed")]
@@ -38,12 +31,7 @@ pub(super) enum Violation {
 }
 
 impl Rules {
-    pub(super) fn new(
-        config: &TlsConfig,
-        material: &TlsMaterial,
-        trust: Trust,
-        side: Side,
-    ) -> Result<Rules, TlsError> {
+    pub(super) fn new(config: &TlsConfig, material: &TlsMaterial) -> Result<Rules, TlsError> {
         let revoked = match &material.crl {
             Some(file) => revoked_serials(file)?,
             None => HashSet::new(),
@@ -59,15 +47,9 @@ impl Rules {
             )));
         }
 
-        let algorithms = provider(&config.protocols).signature_verification_algorithms;
         Ok(Rules {
             revoked,
             allowed: config.allowed.clone(),
-            authorities: Authorities {
-                trust,
-                side,
-                algorithms,
-            },
         })
     }
 }
@@ -91,14 +73,20 @@ fn revoked_serials(file: &TlsFile) -> Result<HashSet<Vec<u8>>, TlsError> {
 }
 
 impl CertificatePolicy for Rules {
+    fn check_issuers(
+        &self,
+        issuers: &[&CertificateDer<'_>],
+        side: Side,
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        check_issuers(issuers, side, now)
+    }
+
     fn check_requirements(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
     ) -> Result<(), CertificateError> {
-        self.authorities.check(certificate, intermediates, now)?;
-
         if !self.revoked.is_empty() {
             for presented in std::iter::once(certificate).chain(intermediates) {
                 let serial = serial_number(parse(presented)?.raw_serial());
@@ -132,12 +120,9 @@ fn check_hosts(
     certificate: &CertificateDer<'_>,
     allowed: &[String],
 ) -> Result<(), CertificateError> {
-    let parsed =
-        ParsedCertificate::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
-
     for host in allowed {
         if let Ok(name) = ServerName::try_from(host.as_str())
-            && verify_server_name(&parsed, &name).is_ok()
+            && check_name(certificate, &name).is_ok()
         {
             return Ok(());
         }

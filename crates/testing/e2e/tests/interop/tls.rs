@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use stentor_harness::ca::Authority;
+use stentor_harness::ca::unusual::{self, AcceptedBy, Case};
 use stentor_harness::process::{Running, Server};
-use stentor_harness::programs;
+use stentor_harness::programs::{self, Release};
+use tempfile::TempDir;
 
 use super::tool::{CtlRunner, all_tools};
 
@@ -117,5 +119,92 @@ fn skipping_verification_connects_and_other_errors_explain_why() -> Result<()> {
             "{word}: {output:?}"
         );
     }
+    Ok(())
+}
+
+/// Creates a directory with the certificate `server`, whose authority is `ours`, and a file `roots` that has this
+/// authority and those of all cases.
+fn prepare_cases(cases: &[Case]) -> Result<TempDir> {
+    let folder = tempfile::tempdir()?;
+    let ours = Authority::new();
+    ours.write(folder.path(), "ours");
+    ours.sign("server", &["127.0.0.1"])
+        .write(folder.path(), "server");
+
+    let roots: String = cases.iter().map(|case| case.root.as_str()).collect();
+    std::fs::write(folder.path().join("roots.crt"), roots + &ours.pem)?;
+    Ok(folder)
+}
+
+/// Starts a server with the certificate `server` and further flags.
+fn start_with_certificate(binary: &Path, directory: &Path, more: &[&str]) -> Result<Server> {
+    let certificate = file_flag(directory, "cert-file", "server.crt");
+    let key = file_flag(directory, "key-file", "server.key");
+    let flags = [&[certificate.as_str(), key.as_str()], more].concat();
+    Server::start_with(binary, &flags, |server| server.https = true)
+}
+
+/// Returns the names of the cases whose certificates a server treats otherwise than `expects` says.
+fn misjudged_clients(binary: &Path, expects: fn(AcceptedBy) -> bool) -> Result<Vec<&'static str>> {
+    let cases = unusual::cases();
+    let folder = prepare_cases(&cases)?;
+    let directory = folder.path();
+    let trusted = file_flag(directory, "trusted-ca-file", "roots.crt");
+    let server = start_with_certificate(binary, directory, &[&trusted, "--client-cert-auth"])?;
+    let client = tool(
+        programs::stentorctl(),
+        &server,
+        &flags(directory, "ours", Some("client")),
+    );
+
+    let mut misjudged = Vec::new();
+    for case in cases {
+        case.identity.write(directory, "client");
+        let is_accepted = client.run(&["get", "a"]).is_ok();
+        if is_accepted != expects(case.accepted_by) {
+            misjudged.push(case.name);
+        }
+    }
+    Ok(misjudged)
+}
+
+#[test]
+fn unusual_certificates_of_clients_are_judged_as_by_etcd() -> Result<()> {
+    let misjudged = misjudged_clients(programs::stentor(), |by| by == AcceptedBy::Both)?;
+    ensure!(misjudged.is_empty(), "Stentor: {misjudged:#?}");
+
+    // Older releases were built with versions of Go that check no policies.
+    for release in Release::since_or_skip(37) {
+        let misjudged = misjudged_clients(&release.etcd, |by| by != AcceptedBy::Neither)?;
+        ensure!(misjudged.is_empty(), "etcd: {misjudged:#?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn unusual_certificates_of_servers_are_judged_as_by_etcdctl() -> Result<()> {
+    let cases = unusual::cases();
+    let folder = prepare_cases(&cases)?;
+    let directory = folder.path();
+    let server = start_with_certificate(programs::stentor(), directory, &[])?;
+    let run =
+        |binary: &Path| tool(binary, &server, &flags(directory, "roots", None)).run(&["get", "a"]);
+    let releases = Release::since_or_skip(37);
+
+    let mut misjudged = Vec::new();
+    for case in cases.iter().filter(|case| case.names_hosts) {
+        case.identity.write(directory, "server");
+        if run(programs::stentorctl()).is_ok() != (case.accepted_by == AcceptedBy::Both) {
+            misjudged.push(case.name);
+        }
+
+        // etcdctl tries a refused server again until its time is up, so it gets only those that it should accept.
+        if case.accepted_by != AcceptedBy::Neither {
+            for release in &releases {
+                run(&release.etcdctl).context(case.name)?;
+            }
+        }
+    }
+    ensure!(misjudged.is_empty(), "{misjudged:#?}");
     Ok(())
 }

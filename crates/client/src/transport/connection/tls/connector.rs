@@ -4,8 +4,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
-use stentor_conventions::tls::{EtcdPolicy, Trust, is_version_1, server_verifier};
+use rustls::sign::SingleCertAndKey;
+use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, SignatureScheme};
+use stentor_conventions::tls::{EtcdPolicy, Trust, Verifier, certified_key, describe};
 use tokio_rustls::TlsConnector;
 use tower::BoxError;
 
@@ -172,10 +173,14 @@ pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
 }
 
 fn describe_tls_error(error: &rustls::Error) -> Reason {
-    let text = if is_version_1(error) {
-        "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
-    } else {
-        error.to_string()
+    let text = match error {
+        // rustls prints these as Rust values, which don't say what is wrong.
+        rustls::Error::InvalidCertificate(
+            why @ (CertificateError::Other(_) | CertificateError::InvalidPurpose),
+        ) => {
+            format!("invalid peer certificate: {}", describe(why))
+        }
+        _ => error.to_string(),
     };
     Reason::of(error.clone()).with_text(text)
 }
@@ -206,21 +211,19 @@ fn build_config(
     } else {
         Some(collect_trusted_cas(tls, material, system_cas)?)
     };
-    let verifier = server_verifier(trust, EtcdPolicy, provider)
-        .map_err(|e| invalid_settings(Reason::of(e)))?;
+    let verifier = Arc::new(Verifier::of_servers(trust, EtcdPolicy, provider));
     let builder = builder
         .dangerous()
         .with_custom_certificate_verifier(verifier);
 
     let mut config = match material.identity()? {
         Some((certificates, key)) => {
-            builder
-                .with_client_auth_cert(certificates, key)
-                .map_err(|e| {
-                    invalid_settings(
-                        describe_tls_error(&e).context("invalid client certificate or key"),
-                    )
-                })?
+            let identity = certified_key(certificates, key, provider).map_err(|e| {
+                invalid_settings(
+                    describe_tls_error(&e).context("invalid client certificate or key"),
+                )
+            })?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
         }
         None => builder.with_no_client_auth(),
     };
@@ -236,23 +239,21 @@ fn collect_trusted_cas(
     material: &Material,
     system_cas: &[CertificateDer<'static>],
 ) -> Result<Trust> {
-    let mut trust = Trust::new(material.trusted()?)
-        .map_err(|e| invalid_settings(Reason::of(e).context("invalid CA certificate")))?;
+    let invalid_ca = |why| {
+        let error = rustls::Error::InvalidCertificate(why);
+        invalid_settings(Reason::of(error).context("invalid CA certificate"))
+    };
+
+    let mut trust = Trust::new(material.trusted()?).map_err(invalid_ca)?;
     if tls.webpki_roots {
         #[cfg(feature = "tls-webpki-roots")]
-        trust
-            .roots
-            .extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        for anchor in webpki_roots::TLS_SERVER_ROOTS {
+            trust.add_anchor(anchor.clone()).map_err(invalid_ca)?;
+        }
     }
+    trust.add_valid(system_cas.iter().cloned());
 
-    trust.certificates.extend_from_slice(system_cas);
-    // Systems may contain certificates that rustls doesn't support.
-    let (taken, ignored) = trust
-        .roots
-        .add_parsable_certificates(system_cas.iter().cloned());
-    tracing::debug!(taken, ignored, "certificates of the system");
-
-    if trust.roots.is_empty() {
+    if trust.is_empty() {
         return Err(invalid_settings(
             "no trusted CA: add one, or trust the system's CAs",
         ));

@@ -1,6 +1,8 @@
+use std::path::PathBuf;
+
 use bytes::Bytes;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use stentor_conventions::tls::files::{self, FileError};
 
 use crate::reason::Reason;
 use crate::transport::connection::tls::{PemSource, Result, Tls, invalid_settings};
@@ -8,16 +10,46 @@ use crate::transport::connection::tls::{PemSource, Result, Tls, invalid_settings
 /// The PEM texts from which a configuration is built.
 #[derive(PartialEq, Eq)]
 pub(super) struct Material {
-    authorities: Vec<Bytes>,
-    identity: Option<(Bytes, Bytes)>,
+    authorities: Vec<Contents>,
+    identity: Option<(Contents, Contents)>,
+}
+
+/// A PEM text, and the file from which it was read.
+#[derive(PartialEq, Eq)]
+struct Contents {
+    bytes: Bytes,
+    path: Option<PathBuf>,
+}
+
+impl Contents {
+    /// Parses the text. `what` names its purpose in an error.
+    fn parse<T>(
+        &self,
+        what: &str,
+        parse: fn(&[u8]) -> std::result::Result<T, FileError>,
+    ) -> Result<T> {
+        parse(&self.bytes).map_err(|error| {
+            let context = match &self.path {
+                Some(path) => format!("invalid {what} in {}", path.display()),
+                None => format!("invalid {what}"),
+            };
+            invalid_settings(Reason::of(error).context(context))
+        })
+    }
 }
 
 impl PemSource {
-    fn read(&self) -> Result<Bytes> {
+    fn read(&self) -> Result<Contents> {
         match self {
-            PemSource::Bytes(bytes) => Ok(bytes.clone()),
+            PemSource::Bytes(bytes) => Ok(Contents {
+                bytes: bytes.clone(),
+                path: None,
+            }),
             PemSource::File(path) => match std::fs::read(path) {
-                Ok(bytes) => Ok(bytes.into()),
+                Ok(bytes) => Ok(Contents {
+                    bytes: bytes.into(),
+                    path: Some(path.clone()),
+                }),
                 Err(error) => Err(invalid_settings(
                     Reason::of(error).context(format!("cannot read {}", path.display())),
                 )),
@@ -67,7 +99,7 @@ impl Material {
     pub(super) fn trusted(&self) -> Result<Vec<CertificateDer<'static>>> {
         let mut trusted = Vec::new();
         for pem in &self.authorities {
-            trusted.extend(certificates(pem, "the CA")?);
+            trusted.extend(pem.parse("CA certificate", files::certificates)?);
         }
         Ok(trusted)
     }
@@ -79,23 +111,8 @@ impl Material {
             return Ok(None);
         };
 
-        let certificates = certificates(pem, "this client")?;
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|e| invalid_settings(Reason::of(e).context("invalid client key")))?;
+        let certificates = pem.parse("client certificate", files::certificates)?;
+        let key = key.parse("client key", files::private_key)?;
         Ok(Some((certificates, key)))
-    }
-}
-
-/// Parses all certificates of a PEM text, and fails if there are none.
-fn certificates(pem: &[u8], whose: &str) -> Result<Vec<CertificateDer<'static>>> {
-    let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(invalid_settings(format!(
-            "no certificate found for {whose}"
-        ))),
-        Err(error) => Err(invalid_settings(
-            Reason::of(error).context(format!("invalid certificate of {whose}")),
-        )),
     }
 }
