@@ -6,7 +6,8 @@ use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, ParsedPublicKey,
     RsaEncoding, RsaKeyPair, RsaParameters, RsaPssSaltLength, VerificationAlgorithm,
 };
-use x509_parser::pem::Pem;
+use stentor_conventions::pem;
+use x509_parser::pem::{Pem, parse_x509_pem};
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use crate::error::JwtError;
@@ -263,11 +264,10 @@ fn read_public_key(method: SigningMethod, file: &[u8]) -> Result<Vec<u8>, String
 
 /// Returns the first PEM block with a wanted label. `openssl ecparam` writes another block before the key.
 fn find_pem_block(file: &[u8], is_wanted: fn(&str) -> bool) -> Result<Pem, String> {
-    for pem in Pem::iter_from_buffer(file) {
-        let pem = pem.map_err(|error| error.to_string())?;
-        if is_wanted(&pem.label) {
-            return Ok(pem);
-        }
-    }
-    Err("the file has no such key".to_owned())
+    let blocks = pem::blocks(file).map_err(|error| error.to_string())?;
+    let Some(block) = blocks.iter().find(|block| is_wanted(&block.label)) else {
+        return Err("the file has no such key".to_owned());
+    };
+    let (_, pem) = parse_x509_pem(block.text.as_bytes()).map_err(|error| error.to_string())?;
+    Ok(pem)
 }
