@@ -63,13 +63,14 @@ step "A revoked certificate stops working, and the CA's key stays out of the pod
 stentorctl cert client billing
 cp -r certs/billing stolen
 thief() { stentorctl --cert-dir stolen --endpoints "$1.db.svc:2379" --command-timeout 2s get greeting; }
+is_revoked_on() { ! thief "$1" &>refusal && grep -q CertificateRevoked refusal; }
 poll 30 thief stentor
 cp certs/ca.key certs/members
 guide "Revoke a certificate"
 rm certs/members/ca.key
 all_have relayed
 poll 60 has_greeting stentor-relays relayed
-for host in "${members[@]/%/.stentor-headless}" stentor-relays; do refuses CertificateRevoked thief "$host"; done
+for host in "${members[@]/%/.stentor-headless}" stentor-relays; do poll 120 is_revoked_on "$host"; done
 [[ $(cd "/proc/$(pid_of stentor-0)/root/etc/stentor/tls" && echo *) == "ca.crl ca.crt tls.crt tls.key" ]] ||
     fail "the pod has other files"
 watcher_keeps_up
