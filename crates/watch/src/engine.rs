@@ -42,6 +42,6 @@ pub use crate::outbox::Outbox;
 pub use crate::read::{HistoryRead, ReadDone};
 pub use crate::source::{PermissionCheck, RelaySource, SourceItem, SourceWatch};
 pub use crate::stream::{
-    Authority, FanOut, FillOutcome, HeaderFn, StreamError, StreamOptions, StreamReport,
-    WatchStream, WatchStreamHandle, WatcherReport, WatcherState,
+    Authority, CreatedRevision, FanOut, FillOutcome, HeaderFn, StreamError, StreamOptions,
+    StreamReport, WatchStream, WatchStreamHandle, WatcherReport, WatcherState,
 };

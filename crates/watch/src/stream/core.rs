@@ -35,7 +35,7 @@ use super::{SharedStream, Stop};
 use crate::catch_up::ReadStrategy;
 use crate::collections::span::Span;
 use crate::engine::{
-    FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions,
+    CreatedRevision, FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions,
 };
 use crate::history::chunk::HistoryChunk;
 use crate::history::failure::ReadFailure;
@@ -192,12 +192,13 @@ impl Core {
         let announced = self.hub.announced();
         let compacted = self.hub.revisions().compacted;
 
-        self.output.reply(Reply::Created {
-            id,
-            revision: announced,
-        });
-
         let start = StartPosition::requested(requested, announced);
+        let revision = match self.options.created_revision {
+            CreatedRevision::Current => announced,
+            CreatedRevision::BeforeStart => announced.min(start.from.previous()),
+        };
+        self.output.reply(Reply::Created { id, revision });
+
         match self.decide_start(range, options, start.from, compacted) {
             GapDecision::AskSource(query) => self.make_remote(shared, key, start, query),
             GapDecision::Compacted => {

@@ -78,6 +78,18 @@ pub struct StreamOptions {
     pub authority: Arc<dyn Authority>,
     /// Provides the events that the store lacks, if it is the copy of another cluster.
     pub source: Option<Arc<dyn RelaySource>>,
+    /// Determines the header of the response that confirms a watcher.
+    pub created_revision: CreatedRevision,
+}
+
+/// The revision in the header of the response that confirms a watcher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CreatedRevision {
+    /// The store's revision, as in etcd.
+    Current,
+    /// The revision before the watcher's start, if that is lower. This is for clients that resume from the header, and
+    /// would otherwise skip the events that they have yet to receive.
+    BeforeStart,
 }
 
 /// Decides which ranges the client of a stream may watch.
@@ -131,6 +143,7 @@ impl Default for StreamOptions {
             label: None,
             authority: Arc::new(AllowAll),
             source: None,
+            created_revision: CreatedRevision::Current,
         }
     }
 }
