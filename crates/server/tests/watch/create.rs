@@ -369,3 +369,33 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
         "the writes were not heavy: {created_during_writes}"
     );
 }
+
+/// Node's etcd3 and jetcd resume from that revision if their stream breaks before the next response.
+#[tokio::test(start_paused = true)]
+async fn libraries_that_resume_from_a_confirmation_get_no_revision_whose_events_they_lack() {
+    let server = TestMember::start(&[]).await;
+    for value in ["2", "3", "4", "5"] {
+        server.put("k", value).await;
+    }
+
+    for (user_agent, revisions) in [
+        ("grpc-node-js/1.14.0", [5, 2, 5, 5]),
+        ("billing grpc-java-netty/1.74.0", [5, 2, 5, 5]),
+        ("grpc-go/1.83.2", [5; 4]),
+        ("grpc-python/1.86.1 grpc-c/50.0.0", [5; 4]),
+    ] {
+        for (start, expected) in [0, 3, 6, 9].into_iter().zip(revisions) {
+            let opened = Watching::open_with(server.channel(), |request| {
+                let metadata = request.metadata_mut();
+                metadata.insert("user-agent", user_agent.parse().unwrap());
+            });
+            let mut watching = opened.await.unwrap();
+            watching.create(from(start, key("k")));
+
+            let created = watching.unchecked_response().await;
+            assert!(created.created);
+            let revision = created.header.unwrap().revision;
+            assert_eq!(revision, expected, "{user_agent} from {start}");
+        }
+    }
+}

@@ -9,6 +9,7 @@ mod call;
 mod catch_up;
 mod label;
 mod lag;
+mod libraries;
 mod packer;
 mod requests;
 
@@ -149,6 +150,7 @@ impl WatchService {
             label: Some(label),
             authority: Arc::new(authority),
             source,
+            created_revision: libraries::created_revision(request.headers()),
             ..self.options.clone()
         };
         let stream = WatchStream::open(&self.hub, options);
