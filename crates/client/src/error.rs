@@ -241,6 +241,9 @@ impl Error {
 
     /// Returns the revision below which history was compacted, for [`Compacted`](ErrorKind::Compacted). `None` if the
     /// server did not report it, as for reads.
+    ///
+    /// If a watch needs the compacted revision itself, and an old etcd may have lost its deletes, this is the revision
+    /// after it.
     pub fn compact_revision(&self) -> Option<Revision> {
         self.0.compact_revision
     }

@@ -304,6 +304,7 @@ impl DeliveredKeys {
                 .record(&key, version.revision, KeyEffect::Put(version.digest));
         }
 
+        self.tracker.finish_list(&self.range, revision);
         self.tracker.reached(revision);
         self.is_complete = true;
         self.backlog = Backlog::None;

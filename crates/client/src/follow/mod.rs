@@ -12,7 +12,8 @@
 //! | `handle`, `update` | the public API: [`Follow`] and what it yields |
 //! | `status` | whether the updates are up to date |
 //! | `position` | a point in history, and its text |
-//! | `tracker` | advances a position, and checks it against a store; free of I/O |
+//! | `tracker` | advances a position; free of I/O |
+//! | `history` | checks a position against a store; free of I/O |
 //! | `known` | what the program has received, and how a list differs from it; free of I/O |
 //! | `task` | watches, and decides how to recover |
 //! | `identify` | finds the cluster of a saved position |
@@ -20,6 +21,7 @@
 //! | `list` | reads all keys, or the difference |
 
 mod handle;
+mod history;
 mod identify;
 mod known;
 mod list;
@@ -31,10 +33,12 @@ mod tracker;
 mod update;
 
 pub use handle::Follow;
+#[cfg(feature = "raw")]
+pub use history::{Past, Replay};
 pub use position::Position;
 pub(crate) use status::Freshness;
 pub use status::{FollowMonitor, FollowStatus};
 pub(crate) use task::FollowReport;
 #[cfg(feature = "raw")]
-pub use tracker::{Past, Stored, Tracker};
+pub use tracker::Tracker;
 pub use update::{Gap, Reset, Update};

@@ -45,8 +45,20 @@ pub(super) enum Coverage {
 pub(super) struct LastEvent {
     /// Includes the namespace.
     pub(super) key: Bytes,
+    /// For the newest pair of a list, this is the revision of the list: other keys may have been deleted in between.
     pub(super) revision: Revision,
     pub(super) change: KeyEffect,
+    pub(super) quiet: Quiet,
+}
+
+/// What is known about the whole range, from the revision of a [`LastEvent`] to that of its position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quiet {
+    /// The range has no newer pair at the position, but keys may have been deleted.
+    NoNewerPair,
+    /// Nothing has changed. In the text, the event's revision then has a leading zero, which versions that don't know
+    /// this claim accept and ignore.
+    NoChange,
 }
 
 /// The effect of an event on its key.
@@ -122,6 +134,10 @@ impl LastEvent {
                 "absent" => KeyEffect::Absent,
                 digest => KeyEffect::Put(parse_hex(digest)?),
             },
+            quiet: match revision.as_bytes() {
+                [b'0', _, ..] => Quiet::NoChange,
+                _ => Quiet::NoNewerPair,
+            },
         })
     }
 }
@@ -188,7 +204,11 @@ impl fmt::Display for Position {
 
 impl fmt::Display for LastEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.", BASE64.encode(&self.key), self.revision)?;
+        let mark = match self.quiet {
+            Quiet::NoNewerPair => "",
+            Quiet::NoChange => "0",
+        };
+        write!(f, "{}.{mark}{}.", BASE64.encode(&self.key), self.revision)?;
         match self.change {
             KeyEffect::Put(digest) => write!(f, "{digest:x}"),
             KeyEffect::Deleted => f.write_str("deleted"),
@@ -273,7 +293,7 @@ fn digest(first: &[u8], second: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    const SAVED: [&str; 7] = [
+    const SAVED: [&str; 9] = [
         "7.0.0.0.9de23fe6d2224f58",
         "7.ab.12.cd.reset.55cd2224771893dc",
         "7.ab.12.cd.L2E.5.ef.9bf3fe621c61915c",
@@ -281,6 +301,8 @@ mod tests {
         "7.ab.12.cd.L2E.5.absent.29cd3e994aab38c2",
         "7.ab.12.cd.listed0-L2I.cf1dea558c30565c",
         "7.ab.12.cd.listed1-L2I.L2E.5.ef.d69a0289a6102176",
+        "7.ab.12.cd.L2E.05.ef.19858ced3b08c94c",
+        "7.ab.12.cd.L2E.0.absent.deca75e1c0cb1d7b",
     ];
 
     #[test]

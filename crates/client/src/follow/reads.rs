@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
-use crate::follow::tracker::{Past, Stored};
-use crate::keyspace::{KnownCluster, Namespace};
+use crate::follow::history::{Past, Replay};
+use crate::keyspace::{KnownCluster, Namespace, revision};
 use crate::kv::ReadPoint;
-use crate::{Client, Error, ErrorKind, KeyRange, Result, Revision, WatchItem};
+use crate::{Client, Error, ErrorKind, KeyRange, Result, Revision, Watch, WatchEvent, WatchItem};
+
+/// Silence after which a watcher that is catching up requests a progress notification. It doubles with each request.
+pub(super) const FIRST_SILENCE: Duration = Duration::from_millis(10);
 
 /// Maximum wait for a progress notification, since etcd may ignore the request.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,13 +34,8 @@ impl PositionReads {
 
     /// Returns the store's newest revision. Only needs the permission to read `range`.
     pub(super) async fn newest_revision(&self, range: &KeyRange) -> Result<ReadPoint> {
-        self.probe(range, Revision::ZERO).await
-    }
-
-    /// Makes the cheapest read that the permission for `range` allows, at a revision or at the newest if that is zero.
-    pub(super) async fn probe(&self, range: &KeyRange, at: Revision) -> Result<ReadPoint> {
         let key = KeyInterval::key(range.covering().start().clone());
-        let mut point = self.read_point(at);
+        let mut point = self.read_point(Revision::ZERO);
         point.range(&self.client, &key, count_only()).await?;
         Ok(point)
     }
@@ -91,43 +88,63 @@ impl PositionReads {
 impl Past for PositionReads {
     type Error = Error;
 
-    async fn read(&self, key: &Bytes, at: Revision) -> Result<Stored> {
-        let key = KeyInterval::key(key.clone());
-        let mut response = match self.range(&key, at, RangeRequest::default()).await {
-            Err(error) if error.kind() == ErrorKind::Compacted => return Ok(Stored::Compacted),
-            response => response?,
-        };
-
-        Ok(match response.kvs.pop() {
-            Some(pair) => Stored::Pair(self.client.namespace.pair(pair)),
-            None => Stored::Missing,
-        })
-    }
-
-    async fn unchanged_until(&self, key: &Bytes, after: Revision) -> Result<Option<Revision>> {
-        let request = self
-            .client
-            .watch(KeyRange::key(key))
-            .after(self.read_point(after));
-        let first_item = async {
-            let mut watch = request.own_stream().progress().await?;
-            watch.control().request_progress();
-            watch.next().await.transpose()
-        };
-
-        let Ok(first_item) = timeout(PROGRESS_TIMEOUT, first_item).await else {
-            return Ok(None);
-        };
-        let first_item = match first_item {
-            Err(error) if error.kind() == ErrorKind::Compacted => return Ok(None),
-            first_item => first_item?,
-        };
-
-        match first_item {
-            Some(WatchItem::Progress(revision)) => Ok(Some(revision)),
-            _ => Ok(None),
+    async fn read(&self, request: RangeRequest) -> Result<Option<RangeResponse>> {
+        let keys = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
+        match self.range(&keys, revision(request.revision), request).await {
+            Err(error) if error.kind() == ErrorKind::Compacted => Ok(None),
+            response => response.map(Some),
         }
     }
+
+    async fn replay(&self, range: &KeyRange, after: Revision, until: Revision) -> Result<Replay> {
+        let request = self.client.watch(range.clone());
+        let request = request.after(self.read_point(after));
+        let replay = async { replay_until(request.net_changes().progress().await?, until).await };
+
+        match replay.await {
+            Err(error) if error.kind() == ErrorKind::Compacted => Ok(error
+                .compact_revision()
+                .map_or(Replay::Unknown, Replay::Compacted)),
+            replay => replay,
+        }
+    }
+}
+
+/// Reads a watch until it shows whether its range has changed up to a revision.
+async fn replay_until(mut watch: Watch, until: Revision) -> Result<Replay> {
+    let is_in_time = |event: &WatchEvent| event.revision() <= until;
+    loop {
+        let reached = match next_item(&mut watch).await? {
+            None => return Ok(Replay::Unknown),
+            Some(WatchItem::NetChanges(events)) if events.iter().any(is_in_time) => {
+                return Ok(Replay::Changed);
+            }
+            Some(WatchItem::Events(batch)) if batch.iter().any(is_in_time) => {
+                return Ok(Replay::Changed);
+            }
+            Some(WatchItem::Events(batch)) => batch.revision(),
+            Some(WatchItem::Progress(revision)) => revision,
+            Some(_) => continue,
+        };
+        if reached >= until {
+            return Ok(Replay::Unchanged);
+        }
+    }
+}
+
+/// Returns the next item, and requests progress while there is none. Returns `None` if the server stays silent.
+async fn next_item(watch: &mut Watch) -> Result<Option<WatchItem>> {
+    let deadline = Instant::now() + PROGRESS_TIMEOUT;
+    let mut silence = FIRST_SILENCE;
+    while Instant::now() < deadline {
+        let next_request = deadline.min(Instant::now() + silence);
+        if let Ok(item) = timeout_at(next_request, watch.next()).await {
+            return item.ok_or_else(Error::closed)?.map(Some);
+        }
+        watch.control().request_progress();
+        silence *= 2;
+    }
+    Ok(None)
 }
 
 fn count_only() -> RangeRequest {

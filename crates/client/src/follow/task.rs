@@ -18,7 +18,7 @@ use crate::error_policy::ErrorPolicy;
 use crate::feed::FeedSender;
 use crate::follow::known::{Backlog, DeliveredKeys};
 use crate::follow::list::{ListInProgress, ListKind};
-use crate::follow::reads::PositionReads;
+use crate::follow::reads::{FIRST_SILENCE, PositionReads};
 use crate::follow::update::UpdateDetails;
 use crate::keyspace::ClusterIdentity;
 use crate::kv::ReadPoint;
@@ -36,9 +36,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// [`LIST_JITTER_PER_KEY`] for each key.
 const LIST_JITTER: Duration = Duration::from_secs(1);
 const LIST_JITTER_PER_KEY: Duration = Duration::from_micros(200);
-
-/// Silence after which a subscriber that is catching up requests a progress notification. It doubles with each request.
-const FIRST_SILENCE: Duration = Duration::from_millis(10);
 
 /// Silence after which a subscriber that is catching up also checks whether the range has changed at all, which is
 /// expensive.
@@ -195,7 +192,7 @@ impl FollowTask {
         let mut watch = self.start_watch(self.watch_request().net_changes()).await?;
         while let Some(target) = self.delivered.catch_up_target() {
             match self.next_item_until(&mut watch, target).await? {
-                Some(item) => self.handle_item(&watch, item).await?,
+                Some(item) => self.handle_item(item).await?,
                 None => {
                     self.delivered.unchanged_until(target);
                     self.delivered.queue_synced();
@@ -278,7 +275,7 @@ impl FollowTask {
             };
 
             let has_resumed = matches!(item, WatchItem::Resumed { .. });
-            self.handle_item(watch, item).await?;
+            self.handle_item(item).await?;
             if has_resumed {
                 return Ok(());
             }
@@ -317,25 +314,12 @@ impl FollowTask {
             // the same history.
             started => {
                 self.check_history().await?;
-                let watch = started?;
-                self.check_compaction(&watch).await?;
-                Ok(watch)
+                started
             }
         }
     }
 
-    /// Fails with `Compacted` if the server may have accepted a watcher that it can't serve. An old etcd accepts one
-    /// that starts at the compacted revision, and leaves out that revision's deletes. It does refuse to read the
-    /// revision before, which is the position.
-    async fn check_compaction(&self, watch: &Watch) -> Result<()> {
-        if watch.may_lose_events() {
-            let position = self.delivered.tracker.revision();
-            self.reads().probe(&self.delivered.range, position).await?;
-        }
-        Ok(())
-    }
-
-    async fn handle_item(&mut self, watch: &Watch, item: WatchItem) -> Result<()> {
+    async fn handle_item(&mut self, item: WatchItem) -> Result<()> {
         match item {
             WatchItem::Events(batch) => self.delivered.apply_batch(batch),
             WatchItem::Progress(revision) => self.delivered.reached(revision),
@@ -347,7 +331,6 @@ impl FollowTask {
             WatchItem::Interrupted(_) => self.report_interruption(None, Instant::now()).await?,
             WatchItem::Resumed { .. } => {
                 self.check_history().await?;
-                self.check_compaction(watch).await?;
                 self.measure_backlog().await?;
             }
             #[cfg(feature = "raw")]
@@ -366,7 +349,8 @@ impl FollowTask {
     async fn check_history(&mut self) -> Result<()> {
         // This precedes the first event of a new cluster, whose revision the migration wouldn't cover.
         self.follow_migration();
-        if !self.delivered.tracker.is_part_of(&self.reads()).await? {
+        let DeliveredKeys { tracker, range, .. } = &self.delivered;
+        if !tracker.is_part_of(range, &self.reads()).await? {
             return Err(self.delivered.history_mismatch_error());
         }
 

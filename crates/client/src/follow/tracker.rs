@@ -2,10 +2,15 @@
 
 use bytes::Bytes;
 
-use crate::follow::position::{Coverage, KeyEffect, LastEvent, digest_of_pair, digest_of_range};
+#[cfg(feature = "raw")]
+use crate::KeyValue;
+use crate::follow::history::{Past, QuietRevisions, find_last_change};
+#[cfg(feature = "raw")]
+use crate::follow::position::digest_of_pair;
+use crate::follow::position::{Coverage, KeyEffect, LastEvent, Quiet, digest_of_range};
 use crate::keyspace::{ClusterIdentity, KnownCluster, Migration};
 use crate::kv::ReadPoint;
-use crate::{Error, ErrorKind, KeyRange, KeyValue, Position, Result, Revision};
+use crate::{Error, ErrorKind, KeyRange, Position, Result, Revision};
 
 /// Maximum length of a key in a position, which has to fit into an HTTP header.
 const MAX_KEY_BYTES: usize = 1024;
@@ -13,37 +18,6 @@ const MAX_KEY_BYTES: usize = 1024;
 /// The position of a subscriber while it receives updates. Its keys and ranges include the namespace.
 #[derive(Clone, Debug)]
 pub struct Tracker(Position);
-
-/// The reads with which a [`Tracker`] checks a store's history.
-pub trait Past: Sync {
-    /// Failure of a read.
-    type Error: Send;
-
-    /// Reads a key at a revision, or linearizably at the newest one if that is zero.
-    fn read(
-        &self,
-        key: &Bytes,
-        at: Revision,
-    ) -> impl Future<Output = std::result::Result<Stored, Self::Error>> + Send;
-
-    /// Returns a recent revision up to which the store knows that the key has not changed `after` a revision.
-    fn unchanged_until(
-        &self,
-        key: &Bytes,
-        after: Revision,
-    ) -> impl Future<Output = std::result::Result<Option<Revision>, Self::Error>> + Send;
-}
-
-/// The state of a key at a revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stored {
-    /// The key existed.
-    Pair(KeyValue),
-    /// The key did not exist.
-    Missing,
-    /// The revision can't be read any more.
-    Compacted,
-}
 
 impl Tracker {
     /// Creates a tracker for the start of a reset. Until it has [reached](Self::reached) a revision, its position
@@ -126,6 +100,12 @@ impl Tracker {
     /// Records a put or a listed pair. Lists and net changes may come in any order.
     #[cfg(feature = "raw")]
     pub fn put(&mut self, pair: &KeyValue) {
+        // A continuation leaves out a last change whose key is too long. The rest of the list may be older than that.
+        let has_lost_last = self.0.last.is_none() && self.listed_up_to().is_some();
+        if has_lost_last && pair.mod_revision() <= self.revision() {
+            return;
+        }
+
         let change = KeyEffect::Put(digest_of_pair(pair));
         self.record(pair.key(), pair.mod_revision(), change);
     }
@@ -152,6 +132,7 @@ impl Tracker {
                     key: Bytes::copy_from_slice(key),
                     revision,
                     change,
+                    quiet: Quiet::NoChange,
                 });
             }
         }
@@ -161,6 +142,28 @@ impl Tracker {
     pub fn reached(&mut self, revision: Revision) {
         self.0.revision = self.revision().max(revision);
         self.0.coverage = Coverage::All;
+    }
+
+    /// Records that the pairs so far are all that `range` has at `revision`. Call [`reached`](Self::reached) next.
+    pub fn finish_list(&mut self, range: &KeyRange, revision: Revision) {
+        match &mut self.0.last {
+            // A list doesn't show whether keys were deleted after its newest pair was written.
+            Some(last) if matches!(last.change, KeyEffect::Put(_)) => {
+                last.revision = revision;
+                last.quiet = Quiet::NoChange;
+            }
+            // The range is empty, so any pair that it has at the position belongs to another history.
+            None if self.0.coverage == Coverage::Nothing => {
+                let first_key = range.covering().start().clone();
+                self.0.last = range.contains(&first_key).then_some(LastEvent {
+                    key: first_key,
+                    revision: Revision::ZERO,
+                    change: KeyEffect::Absent,
+                    quiet: Quiet::NoNewerPair,
+                });
+            }
+            Some(_) | None => {}
+        }
     }
 
     /// Records that a reset has delivered the keys up to and including `key`, as they were at `revision`.
@@ -212,14 +215,16 @@ impl Tracker {
         (key.len() <= MAX_KEY_BYTES).then(|| self.position())
     }
 
-    /// Checks that the store's history contains the last delivered change. Returns false only if it evidently doesn't.
-    ///
-    /// Ids and revisions can't show this: a data directory that was rolled back keeps its cluster id, and its revision
-    /// may have passed the position again.
+    /// Checks that the store's history has the last delivered change, and no other change of `range` between that and
+    /// the position. Returns false only if it evidently differs.
     ///
     /// # Errors
-    /// Returns the failure of a read.
-    pub async fn is_part_of<P: Past>(&self, past: &P) -> std::result::Result<bool, P::Error> {
+    /// Returns the failure of a call.
+    pub async fn is_part_of<P: Past>(
+        &self,
+        range: &KeyRange,
+        past: &P,
+    ) -> std::result::Result<bool, P::Error> {
         if self.0.coverage == Coverage::Nothing {
             return Ok(false);
         }
@@ -229,42 +234,23 @@ impl Tracker {
 
         // Read at the newer of the two revisions, which is less likely to be compacted. The event is newer than the
         // position only during a gap.
-        let at = self.revision().max(last.revision);
+        let known_until = self.revision().max(last.revision);
+        let Some(newest_pair) = find_last_change(last, known_until, past).await? else {
+            return Ok(false);
+        };
 
-        match past.read(&last.key, at).await? {
-            Stored::Pair(pair) => Ok(last.change == KeyEffect::Put(digest_of_pair(&pair))),
-            // A deleted key is also missing from a history in which it never existed.
-            Stored::Missing if last.change == KeyEffect::Deleted => {
-                let before = past.read(&last.key, last.revision.previous()).await?;
-                Ok(before != Stored::Missing)
-            }
-            Stored::Missing => Ok(last.change == KeyEffect::Absent),
-            Stored::Compacted => fits_current_state(last, at, past).await,
+        // An unfinished reset says nothing about the whole range. kine, which has no id, can't filter by revisions.
+        if self.0.coverage != Coverage::All || self.0.cluster.id == 0 {
+            return Ok(true);
         }
+        let quiet = QuietRevisions {
+            range,
+            last,
+            newest_pair,
+            position: self.revision(),
+        };
+        Ok(!quiet.have_change(past).await?)
     }
-}
-
-/// Returns whether the current state of a key is consistent with `last` having been its last change up to
-/// `known_until`. This is the fallback if that revision is compacted.
-async fn fits_current_state<P: Past>(
-    last: &LastEvent,
-    known_until: Revision,
-    past: &P,
-) -> std::result::Result<bool, P::Error> {
-    if let Stored::Pair(current) = past.read(&last.key, Revision::ZERO).await? {
-        return Ok(current.mod_revision() > known_until
-            || last.change == KeyEffect::Put(digest_of_pair(&current)));
-    }
-    if !matches!(last.change, KeyEffect::Put(_)) {
-        return Ok(true);
-    }
-
-    // The key was put and is now missing, so it must have been deleted since. Stentor remembers deletes even in
-    // compacted revisions: if it reports no change and the key is missing anyway, the histories differ.
-    let Some(unchanged_until) = past.unchanged_until(&last.key, known_until).await? else {
-        return Ok(true);
-    };
-    Ok(past.read(&last.key, unchanged_until).await? != Stored::Missing)
 }
 
 #[cfg(test)]
@@ -299,6 +285,34 @@ mod tests {
 
         let long = "k".repeat(MAX_KEY_BYTES + 1);
         assert_eq!(last_of(&[(&long, 3, Put(1))]), None);
+    }
+
+    #[test]
+    fn the_position_of_an_empty_list_can_be_resumed() {
+        for range in [KeyRange::all(), KeyRange::key("a"), KeyRange::segment("a")] {
+            let mut tracker = Tracker::new(&range, CLUSTER);
+            tracker.finish_list(&range, revision(7));
+            tracker.reached(revision(7));
+
+            let saved: Position = tracker.position().to_string().parse().unwrap();
+            assert!(saved.last.is_some(), "{range:?}");
+            assert_eq!(Tracker::resume(saved.clone(), &range).unwrap().0, saved);
+        }
+    }
+
+    /// The pair with the long key would later look like one of another history.
+    #[cfg(feature = "raw")]
+    #[test]
+    fn a_continued_list_names_no_newest_pair_if_it_has_left_one_out() {
+        let range = KeyRange::all();
+        let mut tracker = Tracker::new(&range, CLUSTER);
+        tracker.record(&[b'a'; MAX_KEY_BYTES + 1], revision(5), KeyEffect::Put(1));
+        tracker.listed("b".into(), revision(7));
+
+        let mut continued = Tracker::resume(tracker.continuation().unwrap(), &range).unwrap();
+        continued.put(&KeyValue::new("c", ""));
+        continued.finish_list(&range, revision(7));
+        assert!(continued.position().last.is_none());
     }
 
     #[test]

@@ -43,7 +43,7 @@ use crate::{ClientBuilder, Endpoint};
 
 pub use crate::endpoint::InvalidEndpoint;
 pub use crate::fault::Fault as Error;
-pub use crate::follow::{Past, Stored, Tracker};
+pub use crate::follow::{Past, Replay, Tracker};
 pub use crate::keyspace::{ClusterIdentity, Migration};
 pub use crate::reason::Reason;
 pub use crate::transport::{CONNECTION_WINDOW_BYTES, Purpose, Unary};

@@ -30,8 +30,6 @@ struct WatchBufferState {
     resume_at_bytes: Option<usize>,
     /// True if the watch was dropped.
     abandoned: bool,
-    /// True once the watcher was created on a server that may [lose events](WatchBuffer::doubt_compactions).
-    may_lose_events: bool,
     /// Last revision that the program has taken completely.
     position: Option<Revision>,
     waker: Option<Waker>,
@@ -150,11 +148,6 @@ impl WatchBuffer {
         }
     }
 
-    /// Records that the server isn't known to deliver all events of the revision at which it has compacted.
-    pub(crate) fn doubt_compactions(&self) {
-        self.0.lock().may_lose_events = true;
-    }
-
     pub(crate) fn interrupted(&self, why: Interruption) {
         self.0.lock().push_notice(WatchItem::Interrupted(why));
     }
@@ -219,10 +212,6 @@ impl WatchBuffer {
 
     pub(crate) fn position(&self) -> Option<Revision> {
         self.0.lock().position
-    }
-
-    pub(crate) fn may_lose_events(&self) -> bool {
-        self.0.lock().may_lose_events
     }
 
     /// Ready when the server has confirmed the watcher, or when the watch has ended before that.

@@ -71,11 +71,6 @@ impl Watch {
         poll_fn(|cx| self.buffer.poll_created(cx)).await
     }
 
-    /// Returns whether any server of this watch may have been an old etcd, which loses events in compactions.
-    pub(crate) fn may_lose_events(&self) -> bool {
-        self.buffer.may_lose_events()
-    }
-
     /// Returns the next item, or `None` after the last.
     ///
     /// # Cancel safety

@@ -539,9 +539,9 @@ impl Hub {
                     driver.record_member(&self.core);
                     self.check_member(id, time_limit);
                 }
-                Action::Read { number, key } => {
+                Action::Read { number, key, at } => {
                     let timeouts = driver.read_timeouts;
-                    self.spawn_revision_read(id, number, key, timeouts);
+                    self.spawn_revision_read(id, number, key, at, timeouts);
                 }
                 Action::Refused {
                     id: watcher_id,
@@ -653,7 +653,14 @@ impl Hub {
     }
 
     /// Starts a read, which gets more time for each of the earlier reads that have timed out.
-    fn spawn_revision_read(&mut self, id: GroupId, number: u64, key: Bytes, timed_out: u32) {
+    fn spawn_revision_read(
+        &mut self,
+        id: GroupId,
+        number: u64,
+        key: Bytes,
+        at: Revision,
+        timed_out: u32,
+    ) {
         let core = self.core.clone();
         let timeouts = Timeouts {
             call: core.call_timeout.map(|usual| lengthened(usual, timed_out)),
@@ -663,7 +670,7 @@ impl Hub {
         // The epoch doesn't matter, since a read belongs to no stream.
         let reporter = GroupReporter::new(&self.reporter, id, 0);
         self.tasks.spawn(async move {
-            let found = read_store_revision(&core, key, timeouts).await;
+            let found = read_store_revision(&core, key, at, timeouts).await;
             reporter.send(TaskReport::Read { number, found }).await.ok();
         });
     }
@@ -787,14 +794,17 @@ async fn fetch_version(core: &Core, connection: &PooledConnection) -> Option<Ser
     None
 }
 
-/// Returns the revision of the store and the cluster id, by a linearizable read of a key.
+/// Returns the revision of the store and the cluster id, by a linearizable read of a key at a revision, or at the
+/// newest if that is zero.
 async fn read_store_revision(
     core: &Core,
     key: Bytes,
+    at: Revision,
     timeouts: Timeouts,
 ) -> Result<(Revision, u64)> {
     let request = RangeRequest {
         key,
+        revision: at.get(),
         count_only: true,
         ..RangeRequest::default()
     };

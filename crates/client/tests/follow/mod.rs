@@ -3,6 +3,7 @@
 mod clusters;
 mod migration;
 mod resume;
+mod rollback;
 mod status;
 
 use std::collections::BTreeSet;

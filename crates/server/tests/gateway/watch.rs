@@ -229,6 +229,67 @@ async fn a_store_that_went_back_in_time_is_a_reset() {
         .await;
 }
 
+/// Starts a member of a fixed cluster, and runs steps such as `k/a -k/a compact`.
+async fn member_after(steps: &str) -> TestMember {
+    let server = TestMember::start(&["--cluster-id=0xc1"]).await;
+    play(&server, steps).await;
+    server
+}
+
+async fn play(server: &TestMember, steps: &str) {
+    for step in steps.split_whitespace() {
+        match step.strip_prefix('-') {
+            Some(key) => delete(server, key).await,
+            None if step == "compact" => compact_all(server).await,
+            None => drop(server.put(step, "").await),
+        }
+    }
+}
+
+/// Returns the position that a subscriber has once it has caught up.
+async fn caught_up(server: &TestMember, position: &str) -> String {
+    let mut events = Events::resume(server, position).await;
+    while !events.next().await.starts_with("synced") {}
+    events.position
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_between_the_last_event_and_the_position_is_a_reset() {
+    for (common, instead) in [
+        ("k/a k/b", "k/c -k/a z"),
+        ("k/a k/b", "k/a z z"),
+        ("k/a k/b", "-k/a z z"),
+        ("k/a k/b", "-k/a compact z"),
+        ("k/a k/b", "-k/a z z z compact"),
+        ("", "k/a z z"),
+    ] {
+        let old = member_after(common).await;
+        let listed = caught_up(&old, "").await;
+        play(&old, "z z z").await;
+        let position = caught_up(&old, &listed).await;
+
+        let new = member_after(&format!("{common} {instead}")).await;
+        let first = Events::resume(&new, &position).await.next().await;
+        assert_eq!(first, "reset history_reset", "{instead}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quiet_range_with_the_same_history_is_no_reset() {
+    for before_list in ["", "k/a -k/a", "k/a k/b -k/a", "k/a k/b -k/b"] {
+        let server = member_after(before_list).await;
+        let mut position = caught_up(&server, "").await;
+
+        for steps in ["z", "compact", "z z compact", "z"] {
+            play(&server, steps).await;
+            let mut events = Events::resume(&server, &position).await;
+            let first = events.next().await;
+            assert!(first.starts_with("synced"), "{before_list}: {first}");
+            position = events.position;
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_position_of_a_reset_leads_to_another_one() {
     let server = TestMember::start(&[]).await;

@@ -16,7 +16,9 @@ use crate::watch::buffer::WatchBuffer;
 use crate::watch::resume::create::{PendingCreates, WatcherRefusal, ping, refusal};
 use crate::watch::resume::progress::{ProgressOptions, ProgressSchedule};
 use crate::watch::resume::version::{ServerKind, ServerVersion};
-use crate::watch::resume::watcher::{Creation, Delivery, Detour, Watcher, WatcherId, WatcherPhase};
+use crate::watch::resume::watcher::{
+    CompactionCheck, Creation, Delivery, Detour, Watcher, WatcherId, WatcherPhase,
+};
 use crate::{Endpoint, Error, ErrorKind, Interruption, Revision};
 
 /// Action requested by the group.
@@ -39,6 +41,8 @@ pub(crate) enum Action {
         /// Number of the read.
         number: u64,
         key: Bytes,
+        /// The revision to read, or zero for the newest. The result is the store's newest revision either way.
+        at: Revision,
     },
     /// The server refused this watcher because of its token or user. It has left the group, and after the pause it
     /// needs a stream with a new token.
@@ -114,6 +118,8 @@ pub(crate) struct WatcherGroup {
 #[derive(Debug)]
 struct RevisionRead {
     number: u64,
+    /// The revision that is read, or zero for the newest.
+    at: Revision,
     /// Watchers that wait for the read. The key belongs to the range of the first one.
     watchers: Vec<WatcherId>,
 }
@@ -154,6 +160,13 @@ struct EstablishedStream {
     /// Highest revision that the watchers knew of at the last periodic progress request. The member must reach it by
     /// the next request.
     expected_revision: Revision,
+}
+
+impl EstablishedStream {
+    /// Returns whether the server may be an old etcd, which loses the deletes of the compacted revision.
+    fn may_lose_deletes(&self) -> bool {
+        self.server == ServerKind::Etcd && !self.version.is_some_and(ServerVersion::compacts_safely)
+    }
 }
 
 /// Whether the client reads the responses of a stream.
@@ -628,6 +641,9 @@ impl WatcherGroup {
             return;
         };
         self.read_retry_delays.reset();
+        // kine, which has no cluster id, has none of etcd's storage code.
+        let may_lose_deletes = cluster != 0
+            && matches!(&self.stream, StreamState::Open(stream) if stream.may_lose_deletes());
 
         for id in read.watchers {
             let Some(watcher) = self.watchers.get_mut(&id) else {
@@ -641,6 +657,7 @@ impl WatcherGroup {
             match checked {
                 Err(error) => self.end_watcher(id, error),
                 Ok(()) if watcher.classify_distance(store_revision) => self.remove_distant(id),
+                Ok(()) if may_lose_deletes => watcher.request_compaction_check(),
                 Ok(()) => {}
             }
         }
@@ -664,7 +681,14 @@ impl WatcherGroup {
             return;
         };
 
-        if error.is_recoverable() {
+        let is_of_past = read.at != Revision::ZERO;
+        if is_of_past && error.kind() == ErrorKind::Compacted {
+            self.fail_compaction_checks(&read.watchers);
+        } else if is_of_past && error.kind() == ErrorKind::FutureRevision {
+            // The next stream begins with a read of the newest revision, which shows whose history is lost.
+            let why = "the store has lost a revision that it had reached";
+            return self.replace_stream(ErrorKind::Unavailable, why, now);
+        } else if error.is_recoverable() {
             self.read_again_at = Some(now + self.read_retry_delays.next_delay(&mut self.random));
         } else if let Some(first) = read.watchers.first() {
             self.end_watcher(*first, error.clone());
@@ -676,6 +700,18 @@ impl WatcherGroup {
             }
         }
         self.advance_watchers(now);
+    }
+
+    /// Records that a read at the oldest revision that these watchers had to check was compacted. Those with a later
+    /// revision may not be affected, and then only drop the events of one revision.
+    fn fail_compaction_checks(&mut self, ids: &[WatcherId]) {
+        for id in ids {
+            if let Some(watcher) = self.watchers.get_mut(id)
+                && watcher.revision_to_check().is_some()
+            {
+                watcher.compaction_check = CompactionCheck::Failed;
+            }
+        }
     }
 
     /// Handles a response.
@@ -847,6 +883,10 @@ impl WatcherGroup {
         watcher.forward_raw_response(response);
 
         let (error, pause) = match refusal(response) {
+            WatcherRefusal::Final(_) if response.compact_revision > 0 => {
+                let first = watcher.first_complete_revision(revision(response.compact_revision));
+                return self.end_watcher(id, Error::compacted(first));
+            }
             WatcherRefusal::Token(error)
                 if self.options.can_replace_token && !watcher.token_replaced =>
             {
@@ -943,11 +983,13 @@ impl WatcherGroup {
         // returns, which would look like lost history.
         let mut key = None;
         let mut watchers = Vec::new();
+        let mut revisions_to_check = Vec::new();
         for (id, watcher) in &mut self.watchers {
             if watcher.phase == WatcherPhase::NeedsRead {
                 watcher.phase = WatcherPhase::Reading;
                 key.get_or_insert_with(|| watcher.readable_key());
                 watchers.push(*id);
+                revisions_to_check.extend(watcher.revision_to_check());
             }
         }
 
@@ -956,8 +998,13 @@ impl WatcherGroup {
         };
         self.read_count += 1;
         let number = self.read_count;
-        self.actions.push_back(Action::Read { number, key });
-        self.pending_read = Some(RevisionRead { number, watchers });
+        let at = revisions_to_check.into_iter().min().unwrap_or_default();
+        self.actions.push_back(Action::Read { number, key, at });
+        self.pending_read = Some(RevisionRead {
+            number,
+            at,
+            watchers,
+        });
     }
 
     /// Sends create requests for the queued watchers, up to the limit of requests in flight.
@@ -975,10 +1022,14 @@ impl WatcherGroup {
             if stream.creates.is_full() {
                 break;
             }
-            let Some(create) = watcher.create_request(stream.server) else {
+            let Some(mut create) = watcher.create_request(stream.server) else {
                 without_cursor = Some(*id);
                 break;
             };
+            // The server's version may have arrived since the check.
+            if watcher.compaction_check == CompactionCheck::Failed && stream.may_lose_deletes() {
+                create.start_revision -= 1;
+            }
 
             watcher.phase = WatcherPhase::Creating;
             watcher.creation = Creation {
@@ -1051,13 +1102,6 @@ impl WatcherGroup {
             self.actions.push_back(cancel(response.watch_id));
             return;
         };
-
-        // This must precede the notices below, after which a follower looks at it.
-        if stream.server == ServerKind::Etcd
-            && !stream.version.is_some_and(ServerVersion::compacts_safely)
-        {
-            watcher.buffer.doubt_compactions();
-        }
 
         stream.by_server_id.insert(response.watch_id, id);
         if let Some(downtime) = watcher.created(response.watch_id, &stream.endpoint, now) {

@@ -17,6 +17,14 @@
 //! Only complete revisions and trusted progress notifications move a cursor.
 //! `every_watch_receives_the_stores_history_or_a_justified_error` checks this against a model of faulty servers.
 //!
+//! # Compactions of old etcds
+//!
+//! etcd before 3.4.36 and 3.5.18 accepts a watcher that starts at the compacted revision, but leaves out the deletes of
+//! that revision. So unless the server is known to be free of that bug, a watcher that is behind needs a second read in
+//! step 3, at the revision before its cursor. If that is compacted, the watcher is created one revision early. The server
+//! then cancels it and names the compacted revision, which the failed read doesn't. Starting early in every case would
+//! need no read, but would repeat a revision that may be huge.
+//!
 //! # Large responses
 //!
 //! Stentor is asked for fragments. Any other server counts as etcd, whose responses the client splits itself. Such a

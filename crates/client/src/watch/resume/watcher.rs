@@ -122,6 +122,7 @@ pub(crate) struct Watcher {
     cluster: KnownCluster,
     pub(crate) phase: WatcherPhase,
     pub(crate) creation: Creation,
+    pub(crate) compaction_check: CompactionCheck,
     pub(crate) distance: StartDistance,
     detour: Option<Detour>,
     /// True once the watcher has received everything up to the store's revision at its last read.
@@ -154,6 +155,16 @@ pub(crate) enum WatcherPhase {
     Active(i64),
     /// Cancelled on the server until half of its buffer has been taken.
     Paused,
+}
+
+/// The read that shows whether an old etcd still has all events of the revision at a watcher's cursor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CompactionCheck {
+    NotRequested,
+    /// The watcher's read is at this revision, which precedes its cursor, or at an earlier one.
+    At(Revision),
+    /// The revision of that read was compacted.
+    Failed,
 }
 
 /// Time of a watcher's creation on its stream, relative to progress requests. It determines which progress
@@ -225,6 +236,7 @@ impl Watcher {
             seen_revision,
             phase: WatcherPhase::NeedsRead,
             creation: Creation::default(),
+            compaction_check: CompactionCheck::NotRequested,
             detour: None,
             has_caught_up: false,
             stalled_streams: 0,
@@ -357,6 +369,38 @@ impl Watcher {
         self.has_caught_up = false;
         self.phase = WatcherPhase::Queued;
         Ok(())
+    }
+
+    /// Makes a queued watcher wait for a [`CompactionCheck`], unless it has had one or needs no past revision.
+    pub(crate) fn request_compaction_check(&mut self) {
+        // The first revision has no events.
+        if let Some(cursor) = self.cursor
+            && Revision::FIRST < cursor
+            && cursor <= self.seen_revision
+            && self.compaction_check == CompactionCheck::NotRequested
+        {
+            self.compaction_check = CompactionCheck::At(cursor.previous());
+            self.phase = WatcherPhase::NeedsRead;
+        }
+    }
+
+    /// Returns the revision at which the watcher needs its read, if that isn't the newest.
+    pub(crate) fn revision_to_check(&self) -> Option<Revision> {
+        match self.compaction_check {
+            CompactionCheck::At(revision) => Some(revision),
+            CompactionCheck::NotRequested | CompactionCheck::Failed => None,
+        }
+    }
+
+    /// Returns the revision to report if the server has cancelled the watcher because it has `compacted` at one.
+    ///
+    /// Programs watch again from that revision. If the server has lost its deletes, they have to begin at the next.
+    pub(crate) fn first_complete_revision(&self, compacted: Revision) -> Revision {
+        if self.compaction_check == CompactionCheck::Failed && self.cursor == Some(compacted) {
+            compacted.next()
+        } else {
+            compacted
+        }
     }
 
     /// Updates the distance between the cursor and the store's revision. Returns true if the watcher must move to a
@@ -602,6 +646,7 @@ impl Watcher {
     pub(crate) fn interrupt(&mut self, why: &Interruption, since: Instant) -> bool {
         let dropped = std::mem::take(&mut self.partial);
         let is_torn = dropped.revision > Revision::ZERO;
+        self.compaction_check = CompactionCheck::NotRequested;
 
         if self.interrupted_since.is_none() && self.is_active() {
             self.interrupted_since = Some(since);

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context, Result, ensure};
-use stentor_client::{Client, Follow, KeyRange, Position, Update};
+use anyhow::{Context, Result, bail, ensure};
+use stentor_client::{Client, Follow, KeyRange, Position, Revision, Update, Watch, WatchItem};
 use stentor_harness::programs::{self, Release};
 use stentor_harness::settings::seed;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -79,6 +79,42 @@ async fn a_delete_at_the_compacted_revision_is_not_lost(binary: &Path) -> Result
         );
     }
     Ok(())
+}
+
+/// The same for a plain watch, which gets the delete or ends. A program can go on from the revision in the error.
+async fn a_watch_loses_no_delete_at_the_compacted_revision(binary: &Path) -> Result<()> {
+    let mut fixture = Fixture::start(binary).await?;
+    let seen = at(fixture.put("k", "1").await?);
+    let client = fixture.client.clone();
+    let watch = || client.watch(KeyRange::key("k"));
+    let running = watch().after(seen).await?;
+
+    fixture.disconnect().await?;
+    let deleted = fixture.delete("k").await?;
+    fixture.compact(deleted).await?;
+    let put = at(fixture.put("k", "2").await?);
+    fixture.reconnect();
+
+    for mut started in [running, watch().after(seen).await?] {
+        match first_revision(&mut started).await? {
+            Ok(revision) => assert_eq!(revision, at(deleted)),
+            Err(error) => {
+                ensure!(binary != programs::stentor(), "{error}");
+                assert_eq!(error.compact_revision(), Some(put), "{error}");
+            }
+        }
+    }
+    assert_eq!(first_revision(&mut watch().from(put).await?).await??, put);
+    Ok(())
+}
+
+/// Returns the revision of the next event, or the error with which the watch ends.
+async fn first_revision(watch: &mut Watch) -> Result<stentor_client::Result<Revision>> {
+    match within("an item", watch.next()).await?.context("it ended")? {
+        Ok(WatchItem::Events(batch)) => Ok(Ok(batch.iter().next().context("no event")?.revision())),
+        Ok(other) => bail!("{other:?}"),
+        Err(error) => Ok(Err(error)),
+    }
 }
 
 /// Returns a client that counts the bytes that it sends and receives.
@@ -192,6 +228,7 @@ async fn a_gap_in_100_000_keys_costs_a_fraction_of_a_list() -> Result<()> {
 with_each_server!(
     a_program_that_crashes_converges since 36,
     a_delete_at_the_compacted_revision_is_not_lost,
+    a_watch_loses_no_delete_at_the_compacted_revision,
     a_resumed_program_gets_a_mark_on_an_idle_store,
     a_gap_costs_a_fraction_of_a_list,
 );

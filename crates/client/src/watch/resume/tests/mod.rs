@@ -1,6 +1,7 @@
 //! Random runs of a group against a model of the servers. Each watcher must receive the store's history from its start
 //! on, or end with a justified error. The runs measure their coverage.
 
+mod compactions;
 mod large;
 mod model;
 #[cfg(feature = "raw")]
@@ -86,7 +87,7 @@ struct Run {
     stream: Option<Stream>,
     /// True if the group has requested a stream.
     opening: bool,
-    reads: VecDeque<(u64, Bytes)>,
+    reads: VecDeque<(u64, Bytes, Revision)>,
     refused: Vec<(WatcherId, Watcher)>,
     programs: BTreeMap<WatcherId, Program>,
     ids: WatcherId,
@@ -234,7 +235,7 @@ impl Run {
                     watcher.set_detour(detour.filter(|detour| detour.needs_fragments));
                     self.group.add(id, *watcher, self.now);
                 }
-                Action::Read { number, key } => self.reads.push_back((number, key)),
+                Action::Read { number, key, at } => self.reads.push_back((number, key, at)),
                 Action::Refused { id, watcher, .. } => {
                     if let Some(program) = self.programs.get_mut(&id) {
                         program.token_replaced = true;
@@ -287,7 +288,7 @@ impl Run {
     }
 
     fn read(&mut self) {
-        let Some((number, key)) = self.reads.pop_front() else {
+        let Some((number, key, revision)) = self.reads.pop_front() else {
             return;
         };
 
@@ -305,6 +306,19 @@ impl Run {
         }
 
         let current = self.store.current();
+        let refusal = match revision.get() {
+            0 => None,
+            past if past < self.store.compacted => Some(ErrorKind::Compacted),
+            future if future > current => Some(ErrorKind::FutureRevision),
+            _ => None,
+        };
+        if let Some(kind) = refusal {
+            self.reached.count("reads of the past refused", 1);
+            return self
+                .group
+                .handle_read_failure(number, &Error::new(kind), self.now);
+        }
+
         self.group
             .handle_read_result(number, at(current), self.store.cluster, self.now);
         self.learn_starts(current);
@@ -662,6 +676,7 @@ fn distant_watchers_move_to_a_separate_stream() {
         add_watcher(&mut group, 1, StartPoint::Now, now);
         add_watcher(&mut group, 2, start, now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
+        group.served_by_stentor();
         group.handle_read_result(1, at(CURRENT), CLUSTER, now);
 
         let actions: Vec<_> = std::iter::from_fn(|| group.next_action()).collect();
@@ -887,6 +902,7 @@ fn every_watch_receives_the_stores_history_or_a_justified_error() {
         ("starts in the future", 100),
         ("sent to their like", 50),
         ("reads failed", 100),
+        ("reads of the past refused", 20),
         ("detours", 20),
         ("members of silent streams checked", 20),
     ] {

@@ -101,6 +101,7 @@ fn nothing_of_an_invalid_response_is_delivered_and_its_events_are_requested_agai
         now = group.wake_at().unwrap();
         group.tick(now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
+        group.version(ServerVersion::parse("3.7.0"));
         group.handle_read_result(2, at(20), CLUSTER, now);
         assert_eq!(requested_starts(&mut group), [12], "{what}");
 

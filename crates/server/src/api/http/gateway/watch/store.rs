@@ -9,7 +9,8 @@ use futures::{Stream, StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use prost::Message;
-use stentor_client::raw::{ClusterIdentity, Migration, Past, Stored};
+use stentor_client::KeyRange;
+use stentor_client::raw::{ClusterIdentity, Migration, Past, Replay};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest,
@@ -18,9 +19,10 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::grpc::framing;
 use stentor_proto::introspectionpb::{OriginRequest, OriginResponse};
 use stentor_proto::kv::{KeyValue, Namespace};
+use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use stentor_transport::Revocable;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
@@ -38,6 +40,9 @@ const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// Interval between the progress requests of a watcher that is catching up. A single request isn't enough: a relay may
 /// lag behind the revision that a read returned, and etcd ignores progress requests while it replays history.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Silence after which the check of a position does without a replay.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Access to the store with the permissions of an HTTP request.
 #[derive(Clone)]
@@ -146,11 +151,19 @@ impl FollowedStore {
 
     /// Returns the origin of a cluster, which is 0 if this is another cluster.
     async fn origin(&self, cluster_id: u64) -> Result<OriginResponse, Status> {
-        let request = framed(&OriginRequest { cluster_id })?;
-        let mut responses = self.call(ORIGIN, request.into()).await?;
+        self.small_call(ORIGIN, &OriginRequest { cluster_id }).await
+    }
+
+    /// Makes a call whose response is small enough to be decoded whole.
+    async fn small_call<R: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<R, Status> {
+        let mut responses = self.call(path, framed(request)?.into()).await?;
 
         // Decode the response, and then read the call's status.
-        let mut response = OriginResponse::default();
+        let mut response = R::default();
         while responses.merge_field(&mut response).await? {}
         responses.begin().await?;
         Ok(response)
@@ -202,40 +215,34 @@ impl FollowedStore {
 impl Past for FollowedStore {
     type Error = Status;
 
-    async fn read(&self, key: &Bytes, at: Revision) -> Result<Stored, Status> {
-        let request = RangeRequest {
-            key: key.clone(),
-            revision: at.get(),
-            ..Default::default()
-        };
-        let mut list = match self.range(&request).await {
-            Err(status) if status.message() == EtcdError::Compacted.text() => {
-                return Ok(Stored::Compacted);
-            }
-            list => list?,
-        };
-
-        let mut stored = Stored::Missing;
-        while let Some(pair) = list.next().await? {
-            stored = Stored::Pair(pair);
+    async fn read(&self, request: RangeRequest) -> Result<Option<RangeResponse>, Status> {
+        match self.small_call(RANGE, &request).await {
+            Err(status) if status.message() == EtcdError::Compacted.text() => Ok(None),
+            response => response.map(Some),
         }
-        Ok(stored)
     }
 
-    async fn unchanged_until(
+    async fn replay(
         &self,
-        key: &Bytes,
+        range: &KeyRange,
         after: Revision,
-    ) -> Result<Option<Revision>, Status> {
-        let range = KeyInterval::key(key.clone());
-        let now = super::revision(self.header(&range).await?.revision);
-
-        let mut watcher = self.watch(&range, after, now).await?;
+        until: Revision,
+    ) -> Result<Replay, Status> {
+        let mut watcher = self.watch(range.covering(), after, until).await?;
         loop {
-            match watcher.next().await? {
-                WatchItem::Reached(revision) if revision >= now => return Ok(Some(revision)),
-                WatchItem::Reached(_) => {}
-                _ => return Ok(None),
+            // A relay's source may be an old etcd, which gives no usable response to a progress request.
+            let Ok(item) = timeout(REPLAY_TIMEOUT, watcher.next()).await else {
+                return Ok(Replay::Unknown);
+            };
+            match item? {
+                WatchItem::Event(Event { kv: Some(pair), .. })
+                    if pair.mod_revision <= until.get() =>
+                {
+                    return Ok(Replay::Changed);
+                }
+                WatchItem::Reached(revision) if revision >= until => return Ok(Replay::Unchanged),
+                WatchItem::Compacted(revision) => return Ok(Replay::Compacted(revision)),
+                WatchItem::Event(_) | WatchItem::Reached(_) | WatchItem::Gap => {}
             }
         }
     }

@@ -198,7 +198,7 @@ impl HttpSubscriber {
 
         let can_resume = self.matches_cluster(header.cluster_id)
             && self.tracker.revision() <= current_revision
-            && self.tracker.is_part_of(&self.store).await?;
+            && self.tracker.is_part_of(&self.range(), &self.store).await?;
         if !can_resume {
             return Ok((SubscriberState::Resetting(ResetCause::HistoryReset), None));
         }
@@ -221,7 +221,7 @@ impl HttpSubscriber {
         };
 
         let mut migrated = self.tracker.clone();
-        if migrated.migrate(migration) && migrated.is_part_of(&self.store).await? {
+        if migrated.migrate(migration) && migrated.is_part_of(&self.range(), &self.store).await? {
             self.tracker = migrated;
         }
         Ok(())
@@ -233,8 +233,7 @@ impl HttpSubscriber {
         let list = self.store.list(&self.query.range, Revision::ZERO).await?;
         let cluster = self.accept_cluster(list.header.cluster_id).await?;
 
-        let range = KeyRange::from_interval(self.query.range.clone());
-        self.tracker = Tracker::new(&range, cluster);
+        self.tracker = Tracker::new(&self.range(), cluster);
         self.min_synced_revision = Revision::ZERO;
         let reset = SubscriberUpdate::Reset(cause, self.tracker.position());
         Ok((SubscriberState::Listing(list), Some(reset)))
@@ -271,6 +270,7 @@ impl HttpSubscriber {
 
         let Some(pair) = list.next().await? else {
             let listed = list.revision;
+            self.tracker.finish_list(&self.range(), listed);
             self.bytes_since_continuation = 0;
             return Ok((SubscriberState::Opening(listed), self.reached(listed)));
         };
@@ -332,7 +332,7 @@ impl HttpSubscriber {
 
         let last_listed_key = self.tracker.listed_up_to().cloned();
         let update = match (item, last_listed_key) {
-            (WatchItem::Compacted, _) => {
+            (WatchItem::Compacted(_), _) => {
                 return Ok((SubscriberState::Resetting(ResetCause::Compacted), None));
             }
             (WatchItem::Event(event), None) => Some(self.changed(event)),
@@ -400,6 +400,10 @@ impl HttpSubscriber {
 
         self.min_synced_revision = revision.next();
         Some(SubscriberUpdate::Synced(self.tracker.position()))
+    }
+
+    fn range(&self) -> KeyRange {
+        KeyRange::from_interval(self.query.range.clone())
     }
 
     /// Returns whether `cluster_id` matches the cluster of the subscriber's position. An unknown id, 0, matches any.

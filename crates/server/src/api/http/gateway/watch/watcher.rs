@@ -17,8 +17,9 @@ pub(super) enum WatchItem {
     Gap,
     /// All changes up to this revision have been returned.
     Reached(Revision),
-    /// The watcher was cancelled because history was compacted, and net changes aren't available either.
-    Compacted,
+    /// The watcher was cancelled because history was compacted at this revision, and net changes aren't available
+    /// either.
+    Compacted(Revision),
 }
 
 /// A watch call with one watcher.
@@ -118,7 +119,7 @@ impl WatchReader {
         if response.canceled {
             return match response.compact_revision {
                 0 => Err(cancellation_status(&response.cancel_reason)),
-                _ => Ok(Some(WatchItem::Compacted)),
+                compacted => Ok(Some(WatchItem::Compacted(revision(compacted)))),
             };
         }
         if response.created {
