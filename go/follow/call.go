@@ -36,8 +36,10 @@ func (f *follower) checkCluster(header *pb.ResponseHeader) error {
 		f.position.cluster, f.position.origin = found, found
 	}
 	if found != f.position.cluster {
+		f.neighbours.recordOther(found)
 		return otherClusterError{own: f.position.cluster, found: found}
 	}
+	f.neighbours.recordOwn(found)
 	return nil
 }
 

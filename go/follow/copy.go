@@ -52,7 +52,8 @@ func (s Status) InStep() bool { return s.StaleSince.IsZero() }
 
 // NewCopy returns a copy that applies the updates of [Prefix], [Key] or [Range]
 // in a goroutine of its own. To end it, cancel the context of the updates. A copy
-// needs all keys, so the updates must not use [Resume].
+// needs all keys, so the updates must not use [Resume]. Unless they use
+// [AcceptReplacedCluster], the copy ends if its cluster is restored from a backup.
 //
 // The copy is empty at first. Call [Copy.Wait] before you read it.
 func NewCopy(updates iter.Seq2[Update, error]) *Copy {

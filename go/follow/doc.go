@@ -47,10 +47,10 @@
 // # Clusters
 //
 // A loop belongs to the cluster of its saved position, or else to the first
-// cluster that responds. It never takes keys from another cluster, not even
-// from one that was restored from a backup, since that may be a copy for
-// staging. The only exception is a Stentor that continues the loop's etcd after
-// a migration.
+// cluster that responds. It takes no keys from another cluster, not even from
+// one that was restored from a backup, since that may be a copy for staging. To
+// allow that, use [AcceptReplacedCluster]. A Stentor that continues the loop's
+// etcd after a migration needs no option.
 //
 // # Many ranges
 //

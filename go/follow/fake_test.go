@@ -278,7 +278,7 @@ func (m *member) Range(ctx context.Context, request *pb.RangeRequest) (*pb.Range
 	case at < m.compacted:
 		return nil, rpctypes.ErrGRPCCompacted
 	}
-	if request.MinModRevision != 0 {
+	if request.MinModRevision != 0 && request.MaxModRevision == 0 {
 		m.scans++
 	}
 
@@ -290,6 +290,7 @@ func (m *member) Range(ctx context.Context, request *pb.RangeRequest) (*pb.Range
 		response.Count++
 		switch {
 		case request.CountOnly || event.Kv.ModRevision < request.MinModRevision:
+		case request.MaxModRevision != 0 && event.Kv.ModRevision > request.MaxModRevision:
 		case request.Limit > 0 && len(response.Kvs) == int(request.Limit):
 			response.More = true
 		default:

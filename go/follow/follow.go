@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"reflect"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -14,8 +15,7 @@ var (
 	// ErrOtherCluster means that the client's endpoints lead to another cluster
 	// than the one that the keys came from, for example after a restore from a
 	// backup. If that cluster is meant to replace yours, follow the range again
-	// without [Resume]. Let an operator decide that, since an endpoint may also
-	// lead to a copy or to an empty cluster by mistake.
+	// without [Resume]. To move there without an error, use [AcceptReplacedCluster].
 	ErrOtherCluster = errors.New("another cluster has responded")
 
 	// ErrInvalidPosition means that the text passed to [Resume] is damaged,
@@ -64,8 +64,9 @@ func Range(ctx context.Context, client *clientv3.Client, start, end string, opti
 type Option func(*settings)
 
 type settings struct {
-	position string
-	logger   *slog.Logger
+	position               string
+	logger                 *slog.Logger
+	acceptsReplacedCluster bool
 }
 
 // Resume continues after a position that the program has saved from a [Synced],
@@ -75,6 +76,19 @@ type settings struct {
 // so handling an update must be safe to repeat.
 func Resume(position string) Option {
 	return func(s *settings) { s.position = position }
+}
+
+// AcceptReplacedCluster lets a loop or a [Copy] move to a cluster that takes the
+// place of its own, such as one that was restored from a backup. After a minute
+// in which only that cluster has responded, it gets a [Reset] and that cluster's
+// keys instead of [ErrOtherCluster].
+//
+// Any cluster is accepted, even an empty one. So if your own is down for a minute,
+// a wrong endpoint can replace all your keys. The loop still ends with
+// ErrOtherCluster if it has seen the other cluster serving beside its own, or if
+// several clusters could be the successor.
+func AcceptReplacedCluster() Option {
+	return func(s *settings) { s.acceptsReplacedCluster = true }
 }
 
 // Logger sets the logger for faults. The default is [slog.Default].
@@ -121,6 +135,12 @@ func (r keyRange) contains(key string) bool {
 		return key == r.start
 	}
 	return key >= r.start && (r.end == noBound || key < r.end)
+}
+
+// rangeRequest returns a request for the keys at a revision, or at the present if
+// that is 0.
+func (r keyRange) rangeRequest(revision int64) *pb.RangeRequest {
+	return &pb.RangeRequest{Key: []byte(r.start), RangeEnd: []byte(r.end), Revision: revision}
 }
 
 func (r keyRange) isEmpty() bool {

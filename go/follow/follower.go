@@ -42,9 +42,12 @@ type follower struct {
 	logger *slog.Logger
 	yield  func(Update, error) bool
 
-	position position
-	listing  listing
-	trouble  trouble
+	acceptsReplacedCluster bool
+
+	position   position
+	listing    listing
+	trouble    trouble
+	neighbours neighbours
 
 	// staleSince is zero while the program is in step.
 	staleSince time.Time
@@ -78,11 +81,13 @@ func newFollower(client *clientv3.Client, keys keyRange, s settings, yield func(
 	}
 
 	f := &follower{
-		client:     client,
-		logger:     cmp.Or(s.logger, slog.Default()).With("key", keys.start),
-		yield:      yield,
-		position:   position,
-		staleSince: time.Now(),
+		client:                 client,
+		logger:                 cmp.Or(s.logger, slog.Default()).With("key", keys.start),
+		yield:                  yield,
+		acceptsReplacedCluster: s.acceptsReplacedCluster,
+		position:               position,
+		neighbours:             neighbours{},
+		staleSince:             time.Now(),
 	}
 	if s.position != "" {
 		f.listing.cause = errUnfinishedReset
@@ -138,7 +143,10 @@ func (f *follower) prepareRetry(ctx context.Context, cause error) error {
 	needsList := isStuck || errors.Is(cause, rpctypes.ErrCompacted) || errors.Is(cause, errOtherHistory)
 	f.trouble.add(cause)
 	if since := f.trouble.refusedSince; !since.IsZero() && time.Since(since) >= refusalLimit {
-		return withAdvice(cause)
+		if !f.acceptSuccessor(cause) {
+			return f.withAdvice(cause)
+		}
+		needsList = true
 	}
 
 	pause := f.trouble.pause()
@@ -166,6 +174,23 @@ func (f *follower) prepareRetry(ctx context.Context, cause error) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+}
+
+// acceptSuccessor makes the cluster that has replaced the follower's its own, if
+// the program allows that, and reports whether it has.
+func (f *follower) acceptSuccessor(refusal error) bool {
+	// A refused login may come from the follower's own cluster.
+	successor := f.neighbours.successor()
+	if !f.acceptsReplacedCluster || isLoginRefusal(refusal) || successor == 0 {
+		return false
+	}
+
+	f.logger.Warn("follow: the cluster no longer serves, so its successor's keys follow",
+		"cluster", fmt.Sprintf("%x", f.position.cluster), "successor", fmt.Sprintf("%x", successor))
+	f.position.cluster, f.position.origin = successor, successor
+	f.trouble = trouble{failures: 1}
+	delete(f.neighbours, successor)
+	return true
 }
 
 func (f *follower) isInStep() bool {
@@ -229,16 +254,29 @@ func isRefusal(err error) bool {
 	if errors.Is(err, rpctypes.ErrPermissionDenied) {
 		return false
 	}
-	return errors.Is(err, ErrOtherCluster) || errors.Is(err, rpctypes.ErrAuthFailed) ||
-		errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrUserEmpty)
+	return errors.Is(err, ErrOtherCluster) || isLoginRefusal(err)
 }
 
-func withAdvice(refusal error) error {
-	if errors.Is(refusal, ErrOtherCluster) {
+func isLoginRefusal(err error) bool {
+	return errors.Is(err, rpctypes.ErrAuthFailed) || errors.Is(err, rpctypes.ErrInvalidAuthToken) ||
+		errors.Is(err, rpctypes.ErrUserEmpty)
+}
+
+func (f *follower) withAdvice(refusal error) error {
+	const checkLogin = "Check the client's user and password, token or certificate"
+	switch {
+	case !errors.Is(refusal, ErrOtherCluster):
+		return fmt.Errorf("%w. %s", refusal, checkLogin)
+	case isLoginRefusal(refusal):
+		return fmt.Errorf("%w. %s, and its endpoints", refusal, checkLogin)
+	case f.acceptsReplacedCluster:
+		return fmt.Errorf("%w. That cluster has served beside yours or beside another one, so it may be a copy. "+
+			"Remove the endpoints of all clusters but one, and start the program again", refusal)
+	default:
 		return fmt.Errorf("%w. Check the endpoints. If that cluster is meant to replace yours, as after a restore "+
-			"from a backup, accept it by starting again without a saved position", refusal)
+			"from a backup, start a new loop or copy without follow.Resume. With the option "+
+			"follow.AcceptReplacedCluster, a program moves there by itself", refusal)
 	}
-	return fmt.Errorf("%w. Check the client's user and password, token or certificate", refusal)
 }
 
 // isTooLarge reports whether a message has exceeded a limit of gRPC. Its code

@@ -11,13 +11,13 @@ import (
 
 var errOtherHistory = errors.New("the store has gone back in time")
 
-// checkHistory fails if the store evidently lacks what the program has received.
-// Otherwise it returns the store's present revision.
+// checkHistory fails if the store's history evidently differs from what the
+// program has received. Otherwise it returns the store's present revision.
 //
 // Ids and revisions can't show this: a data directory that was rolled back keeps
 // its cluster's id, and its revision may have passed the position again.
-func (f *follower) checkHistory(ctx context.Context) (present int64, err error) {
-	last, seen := f.position.last, f.position.seen()
+func (f *follower) checkHistory(ctx context.Context, isStentor bool) (present int64, err error) {
+	last := f.position.last
 	key := last.key
 	if last.effect == unknown {
 		key = []byte(f.position.keys.start)
@@ -27,34 +27,48 @@ func (f *follower) checkHistory(ctx context.Context) (present int64, err error) 
 	switch {
 	case err != nil:
 		return 0, err
-	case present < seen:
+	case present < f.position.seen():
 		return 0, errOtherHistory
 	case last.effect == unknown:
 		return present, nil
-	case now != nil && now.ModRevision <= seen:
-		return present, requireHistory(last.isPutOf(now))
+	}
+
+	newestPair, err := f.findLastChange(ctx, now)
+	if err != nil {
+		return 0, err
+	}
+	return present, f.checkQuiet(ctx, newestPair, isStentor)
+}
+
+// findLastChange fails if the store evidently lacks the last change, whose key has
+// the pair now at present. Otherwise it returns a revision that no pair of the
+// program is newer than.
+func (f *follower) findLastChange(ctx context.Context, now *mvccpb.KeyValue) (newestPair int64, err error) {
+	last, seen := f.position.last, f.position.seen()
+	if now != nil && now.ModRevision <= seen {
+		return now.ModRevision, requireHistory(last.isPutOf(now))
 	}
 
 	// The key is missing or has changed since, so look at its past. A deleted key
 	// is also missing from a history in which it never existed.
-	then, _, err := f.readKey(ctx, key, seen)
+	then, _, err := f.readKey(ctx, last.key, seen)
 	if err == nil && then == nil && last.effect == deleted {
-		if then, _, err = f.readKey(ctx, key, last.revision-1); err == nil {
-			return present, requireHistory(then != nil)
+		if then, _, err = f.readKey(ctx, last.key, last.revision-1); err == nil {
+			return last.revision, requireHistory(then != nil)
 		}
 	}
 	switch {
 	case errors.Is(err, rpctypes.ErrCompacted):
 		if now == nil && last.effect == put {
-			f.vanished = key
+			f.vanished = last.key
 		}
-		return present, nil
+		return last.revision, nil
 	case err != nil:
 		return 0, err
 	case then == nil:
-		return present, requireHistory(last.effect == absent)
+		return last.revision, requireHistory(last.effect == absent)
 	default:
-		return present, requireHistory(last.isPutOf(then))
+		return then.ModRevision, requireHistory(last.isPutOf(then))
 	}
 }
 
@@ -117,10 +131,11 @@ func (f *follower) moveTo(ctx context.Context, cluster uint64) bool {
 	// All etcds with default settings have the same id, so the history must fit too.
 	position, vanished := f.position, f.vanished
 	f.position.cluster, f.position.origin = cluster, cluster
-	if _, err := f.checkHistory(ctx); err != nil {
+	if _, err := f.checkHistory(ctx, true); err != nil {
 		f.position, f.vanished = position, vanished
 		return false
 	}
 	f.listing = listing{cause: f.listing.cause}
+	delete(f.neighbours, cluster)
 	return true
 }

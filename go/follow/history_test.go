@@ -93,7 +93,7 @@ func TestOtherClusterEndsTheLoopAfterAMinute(t *testing.T) {
 		}
 
 		own.edit(func() { members[0].isCutOff = true })
-		if err := l.expectEnd(ErrOtherCluster); !strings.Contains(err.Error(), "without a saved position") {
+		if err := l.expectEnd(ErrOtherCluster); !strings.Contains(err.Error(), "follow.AcceptReplacedCluster") {
 			t.Errorf("the error has no advice: %v", err)
 		}
 	})

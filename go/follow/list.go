@@ -50,7 +50,7 @@ func (f *follower) list(ctx context.Context) error {
 		}
 	}
 
-	f.position.revision = list.revision
+	f.position.finishList(list.revision)
 	return f.emitSynced(ctx)
 }
 

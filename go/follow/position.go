@@ -36,9 +36,16 @@ type position struct {
 // A change is the newest change that the program has received. A store that
 // doesn't have it has gone back in time.
 type change struct {
-	key      []byte
+	key []byte
+	// For the newest pair of a list, revision is that of the list: other keys may
+	// have been deleted in between.
 	revision int64
 	effect   effect
+	// isQuietSince is true if nothing in the range has changed after the revision,
+	// up to the position. Otherwise the range has no newer pair, but keys may have
+	// been deleted. In the text, it is a leading zero of the revision, which
+	// versions that don't know it accept and ignore.
+	isQuietSince bool
 	// A put has its contents, or else their digest if it was parsed. Hashing each
 	// value that passes would cost more than receiving it.
 	contents contents
@@ -95,7 +102,19 @@ func (p *position) record(effect effect, kv *mvccpb.KeyValue) {
 			p.last.effect = absent
 		}
 	default:
-		p.last = change{key: kv.Key, revision: kv.ModRevision, effect: effect, contents: contentsOf(kv)}
+		p.last = change{key: kv.Key, revision: kv.ModRevision, effect: effect, isQuietSince: true, contents: contentsOf(kv)}
+	}
+}
+
+// finishList records that the pairs so far are all that the range has at a revision.
+func (p *position) finishList(revision int64) {
+	p.revision = revision
+	if p.last.effect == unknown {
+		// The range is empty, so any pair that it has at the position belongs to
+		// another history.
+		p.last = change{key: []byte(p.keys.start), effect: absent}
+	} else {
+		p.last.revision = revision
 	}
 }
 
@@ -122,7 +141,11 @@ func (p *position) text() string {
 }
 
 func (c change) text() string {
-	text := fmt.Sprintf("%s.%d.", base64.RawURLEncoding.EncodeToString(c.key), c.revision)
+	mark := ""
+	if c.isQuietSince {
+		mark = "0"
+	}
+	text := fmt.Sprintf("%s.%s%d.", base64.RawURLEncoding.EncodeToString(c.key), mark, c.revision)
 	switch c.effect {
 	case deleted:
 		return text + "deleted"
@@ -185,6 +208,7 @@ func parseChange(key, revision, effect string) (c change, err error) {
 	var keyErr, revisionErr error
 	c.key, keyErr = base64.RawURLEncoding.DecodeString(key)
 	c.revision, revisionErr = strconv.ParseInt(revision, 10, 64)
+	c.isQuietSince = len(revision) > 1 && revision[0] == '0'
 	switch effect {
 	case "deleted":
 		c.effect = deleted

@@ -53,6 +53,7 @@ func TestFormsOfPositions(t *testing.T) {
 		"7.ab.12.0.listed0-L2I":             {0, nil},
 		"7.ab.12.0.listed1-L2I.L2E.5.ef":    {0, nil},
 		"7.ab.12.0.L3Rhc2svMTcvYQ.5.absent": {7, nil},
+		"7.ab.12.0.L3Rhc2svMTcvYQ.05.ef":    {7, nil},
 		"7.ab.12.cd":                        {0, errOtherRange},
 		"7.ab.12.0.L2E.5.deleted":           {0, errOtherRange},
 		"7.ab.12":                           {0, errNewerFormat},

@@ -23,7 +23,8 @@ type Delete struct{ *mvccpb.KeyValue }
 // at the next [Synced] remove those that weren't put again.
 type Reset struct {
 	// Cause says why changes were missed. It is nil at a start without a
-	// position, and matches rpctypes.ErrCompacted after a compaction.
+	// position. It matches rpctypes.ErrCompacted after a compaction, and
+	// [ErrOtherCluster] if a replaced cluster was accepted.
 	Cause error
 
 	position *position

@@ -19,9 +19,11 @@ const (
 	longLull  = time.Second
 )
 
+var errNoKey = errors.New("the server has sent an event without a key")
+
 // watch delivers the changes after the position, until something fails.
 func (f *follower) watch(ctx context.Context) error {
-	w, err := f.startWatcher(ctx)
+	w, err := f.startWatcher(ctx, f.position.revision+1)
 	if err != nil {
 		return err
 	}
@@ -29,7 +31,7 @@ func (f *follower) watch(ctx context.Context) error {
 
 	// If the store is replaced after this check, the watcher's stream breaks. So
 	// the check has to come after the watcher exists.
-	present, err := f.checkHistory(ctx)
+	present, err := f.checkHistory(ctx, w.stream.isStentor)
 	if err != nil {
 		return err
 	}
@@ -63,13 +65,14 @@ func (f *follower) isCatchingUp() bool {
 	return !f.isInStep() || f.vanished != nil
 }
 
-// startWatcher returns a watcher that the follower's cluster has confirmed.
-func (f *follower) startWatcher(ctx context.Context) (w *watcher, err error) {
+// startWatcher returns a watcher from a revision on, which the follower's cluster
+// has confirmed.
+func (f *follower) startWatcher(ctx context.Context, start int64) (w *watcher, err error) {
 	err = f.insist(ctx, func(ctx context.Context) error {
 		request := &pb.WatchCreateRequest{
 			Key:            []byte(f.position.keys.start),
 			RangeEnd:       []byte(f.position.keys.end),
-			StartRevision:  f.position.revision + 1,
+			StartRevision:  start,
 			ProgressNotify: true,
 		}
 		askForNetChanges(request)
@@ -155,7 +158,7 @@ func (f *follower) deliver(ctx context.Context, response *pb.WatchResponse) erro
 	reached := response.Header.GetRevision()
 	for _, event := range response.Events {
 		if event.Kv == nil {
-			return errors.New("the server has sent an event without a key")
+			return errNoKey
 		}
 		reached = event.Kv.ModRevision
 		// Some versions of etcd repeat events after they have installed a snapshot.

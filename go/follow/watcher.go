@@ -102,6 +102,18 @@ func (w *watcher) receive(ctx context.Context, timeout <-chan time.Time) (*pb.Wa
 	}
 }
 
+// receiveOrProgress is like receive, but requests progress while it waits.
+func (w *watcher) receiveOrProgress(ctx context.Context, limit time.Duration) (*pb.WatchResponse, error) {
+	deadline := time.Now().Add(limit)
+	for lull := firstLull; ; lull *= 2 {
+		response, err := w.receive(ctx, time.After(min(lull, time.Until(deadline))))
+		if !errors.Is(err, errLull) || !time.Now().Before(deadline) {
+			return response, err
+		}
+		w.stream.requestProgress()
+	}
+}
+
 // close cancels the watcher. If it is the last one, close ends the stream, and
 // waits for the stream's goroutines.
 func (w *watcher) close() {

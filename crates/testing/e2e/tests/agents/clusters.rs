@@ -15,7 +15,7 @@ use super::store::{POLL_INTERVAL, Store};
 const LONG_OUTAGE: Duration = Duration::from_secs(75);
 
 /// A part of the error with which the Go library ends after that minute.
-const GO_ADVICE: &str = "accept it by starting again without a saved position";
+const GO_ADVICE: &str = "follow.AcceptReplacedCluster";
 
 /// Starts agents whose first endpoint is that of another store. That store isn't running yet, since an agent without a
 /// position accepts any.

@@ -39,6 +39,7 @@ scenes! {
     faults::a_delete_of_40000_keys on etcd;
 
     resets::a_store_that_goes_back_in_time on stentor, etcd, old_etcd;
+    resets::a_rollback_under_a_quiet_range on stentor, etcd;
     resets::connections_that_no_list_fits_through on stentor;
 
     clusters::an_unrelated_cluster on stentor, production, etcd;

@@ -1,6 +1,7 @@
 //! Resets within one cluster, also through a proxy that no whole reset fits through, and what such a proxy could log.
 
 use anyhow::{Result, ensure};
+use stentor_harness::process::Signal;
 
 use super::fleet::Fleet;
 use super::proxy::CuttingProxy;
@@ -31,6 +32,24 @@ pub(super) async fn a_store_that_goes_back_in_time(stage: Stage) -> Result<()> {
     fleet.change().await?;
     fleet.start_agents()?;
     fleet.expect_in_step("a rollback while it was dead").await
+}
+
+/// The agents' last change is part of both histories, and the new changes have revisions that they have passed.
+pub(super) async fn a_rollback_under_a_quiet_range(stage: Stage) -> Result<()> {
+    const QUIET_REVISIONS: usize = 10;
+
+    let fleet = &mut Fleet::on(&stage, 3).await?;
+    fleet.store.copy_data().await?;
+    fleet.store.write_elsewhere(QUIET_REVISIONS).await?;
+    fleet.begin().await?;
+
+    fleet.signal_agents(Signal::STOP)?;
+    fleet.store.roll_back().await?;
+    fleet.store.put("task-new", "").await?;
+    fleet.store.delete("task-first-0").await?;
+    fleet.store.write_elsewhere(QUIET_REVISIONS).await?;
+    fleet.signal_agents(Signal::CONT)?;
+    fleet.expect_in_step("a rollback under a quiet range").await
 }
 
 pub(super) async fn connections_that_no_list_fits_through(stage: Stage) -> Result<()> {

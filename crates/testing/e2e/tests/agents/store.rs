@@ -294,6 +294,14 @@ impl Store {
         Ok(())
     }
 
+    /// Makes revisions that change no task.
+    pub(super) async fn write_elsewhere(&self, revisions: usize) -> Result<()> {
+        for _ in 0..revisions {
+            retry(async || Ok(self.client.put("/other", "").await?)).await?;
+        }
+        Ok(())
+    }
+
     /// Compacts all changes of tasks, on all members.
     pub(super) async fn compact(&self) -> Result<()> {
         let revision = retry(async || Ok(self.client.put("/other", "").await?)).await?;
