@@ -8,6 +8,7 @@
 //!   [`db_backup`] describe the data directory, which both the server and `stentorctl` write.
 //! - **Resources.** [`cpu`] decides when long work gives way to requests, and [`memory`] divides the memory limit.
 //! - **Units.** [`parse_bool`], [`parse_duration`] and [`parse_size`] define the notation of all flags.
+//! - **Input.** [`text`] reads text files and lists, and [`password`] reads passwords.
 //!
 //! Code belongs here only if several crates must agree on it, and none of them can own it. This crate depends on no
 //! other part of Stentor, and knows nothing about the protocol or the store.
@@ -22,9 +23,11 @@ pub mod failpoints;
 pub mod invariants;
 pub mod layout;
 pub mod memory;
+pub mod password;
 pub mod pem;
 pub mod placeholder;
 mod size;
+pub mod text;
 #[cfg(feature = "tls")]
 pub mod tls;
 
