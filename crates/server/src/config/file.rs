@@ -1,6 +1,7 @@
 //! The configuration file: YAML in the schema of etcd. Most keys are the names of flags.
 
 use serde_json::{Map, Value};
+use stentor_conventions::text;
 
 use super::error::{ConfigError, usage};
 use super::flags::{self, Flag, ValueSyntax, did_you_mean, find};
@@ -33,19 +34,7 @@ struct FileSetting {
 /// Reads the file into `values`, and returns a warning for each unknown key. etcd ignores unknown keys, so generated
 /// files often contain keys of other versions.
 pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| usage!("can't read the configuration file {path}: {error}"))?;
-    if text.trim().is_empty() {
-        return Ok(Vec::new());
-    }
-
-    // Errors don't quote the file, since the quoted lines could contain a password.
-    let root = serde_saphyr::from_str(&text).map_err(|error| {
-        let message = error
-            .without_snippet()
-            .render_with_formatter(&serde_saphyr::UserMessageFormatter);
-        usage!("{path}: {}", one_line(&message))
-    })?;
+    let root = read_document(path)?;
 
     let mut unknown = Vec::new();
     for FileSetting {
@@ -71,6 +60,27 @@ pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, 
         .iter()
         .map(|setting| unknown_key_warning(setting, values, path))
         .collect()
+}
+
+/// Returns the only YAML document in the file. Empty documents, such as the one after a final `---`, don't count.
+fn read_document(path: &str) -> Result<Value, ConfigError> {
+    let text = text::read(path)
+        .map_err(|error| usage!("can't read the configuration file {path}: {error}"))?;
+
+    // Errors don't quote the file, since the quoted lines could contain a password.
+    let mut documents: Vec<Value> = serde_saphyr::from_multiple(&text).map_err(|error| {
+        let message = error
+            .without_snippet()
+            .render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        usage!("{path}: {}", one_line(&message))
+    })?;
+
+    if documents.len() > 1 {
+        return Err(usage!(
+            "{path}: the settings are divided into several YAML documents: remove the line --- between them"
+        ));
+    }
+    Ok(documents.pop().unwrap_or_default())
 }
 
 /// Lists the settings of the top level and of the sections.
@@ -103,7 +113,14 @@ fn flatten(root: Value, path: &str) -> Result<Vec<FileSetting>, ConfigError> {
 /// Returns the entries of a mapping. `name` describes the mapping in the error message.
 fn entries(mapping: Value, name: &str, path: &str) -> Result<Map<String, Value>, ConfigError> {
     match mapping {
-        Value::Object(entries) => Ok(entries),
+        // Text from a web page may be indented with no-break spaces. Its keys would all be unknown, and be ignored.
+        Value::Object(entries) => match entries.keys().find(|key| !key.is_ascii()) {
+            Some(key) => Err(usage!(
+                "{path}: the key \"{}\" has a character that isn't ASCII: type the line again",
+                key.escape_default()
+            )),
+            None => Ok(entries),
+        },
         Value::Null => Ok(Map::new()),
         _ => Err(usage!(
             "{path}: {name} must contain settings in the form NAME: VALUE"
@@ -229,4 +246,54 @@ fn to_flag_text(value: &Value) -> Option<String> {
 
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::run;
+
+    /// Returns the name that a file sets, or the error.
+    fn name_in(content: impl AsRef<[u8]>) -> Result<String, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, content).unwrap();
+        match run(&["--config-file", file.path().to_str().unwrap()], &[]) {
+            Ok((config, _)) => Ok(config.node.name),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    #[test]
+    fn empty_documents_and_the_encoding_make_no_difference() {
+        for text in [
+            "name: a\n---\n",
+            "---\nname: a\n...\n",
+            "---\n# b\n---\nname: a\n---",
+        ] {
+            assert_eq!(name_in(text).as_deref(), Ok("a"), "{text:?}");
+        }
+        for text in ["", " \r\n", "# a\n", "---\n"] {
+            assert_eq!(name_in(text).as_deref(), Ok("default"), "{text:?}");
+        }
+
+        let marked = "\u{feff}name: a\r\n";
+        let utf16: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(name_in(marked).as_deref(), Ok("a"));
+        assert_eq!(name_in(utf16).as_deref(), Ok("a"));
+    }
+
+    #[test]
+    fn a_file_whose_settings_would_be_lost_is_refused() {
+        let unmarked: Vec<_> = "name: a"
+            .encode_utf16()
+            .flat_map(u16::to_be_bytes)
+            .collect();
+        for (content, cause) in [
+            (&unmarked[..], "save it as UTF-8"),
+            (b"name: a\n---\ndata-dir: b\n", "several YAML documents"),
+            ("name: a\n\u{a0}data-dir: b\n".as_bytes(), r"\u{a0}data-dir"),
+        ] {
+            let error = name_in(content).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
 }
