@@ -70,7 +70,7 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
         audience: None,
     };
 
-    for option in options.split(',').filter(|option| !option.is_empty()) {
+    for option in stentor_conventions::text::list(options) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         match name {
             // etcd also ignores these options if they are empty.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use stentor_conventions::text::list;
 use stentor_conventions::{ParseDurationError, parse_bool, parse_size};
 use stentor_transport::{Url, UrlError};
 
@@ -219,13 +220,6 @@ impl Values {
             .map(|text| parse(text).map_err(|why| usage!("--{flag}: {text} {why}")))
             .collect()
     }
-}
-
-/// Returns the items of a comma-separated list, without empty ones.
-pub(crate) fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',')
-        .map(str::trim)
-        .filter(|item| !item.is_empty())
 }
 
 /// Returns whether a URL has an unspecified host such as `0.0.0.0`, which can be listened on but not connected to.

@@ -148,9 +148,8 @@ pub(crate) fn source(relay: &RelayConfig) -> Result<SourceCluster, stentor_clien
             let user = user.clone();
             let file = file.clone();
             async move {
-                let password =
-                    tokio::task::spawn_blocking(|| std::fs::read_to_string(file)).await??;
-                let password = password.trim_end_matches(['\r', '\n']);
+                let read = || stentor_conventions::password::read(file);
+                let password = tokio::task::spawn_blocking(read).await??;
                 Ok(Secret::password(user, password))
             }
         });

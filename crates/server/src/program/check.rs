@@ -336,7 +336,8 @@ fn check_relay_source(config: &Config) -> CheckResult {
     };
 
     if let Some((_, file)) = &settings.user {
-        std::fs::read(file).map_err(|error| format!("can't read {}: {error}", file.display()))?;
+        stentor_conventions::password::read(file)
+            .map_err(|error| format!("can't read {}: {error}", file.display()))?;
     }
 
     // The runtime never runs, so the client doesn't connect.

@@ -258,7 +258,8 @@ impl PostgresSettings {
             &host.name
         };
         let wanted = [name, &host.port.to_string(), &self.database, &self.user];
-        let lines = String::from_utf8_lossy(&file);
+        // Comments and the lines for other servers may be in any encoding.
+        let lines = stentor_conventions::text::decode_lossy(&file);
         Ok(syntax::find_password(&lines, wanted))
     }
 }

@@ -174,6 +174,14 @@ fn the_first_matching_line_of_the_password_file_counts() {
         [r"one:\", "two", "", "three"]
     );
     assert_eq!(passwords("postgres://u:own@a"), ["own"]);
+
+    let marked = "\u{feff}a:*:*:*:first\r\n*:*:*:*:other\r\n";
+    let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let latin1_comment = b"# caf\xe9\na:*:*:*:first".to_vec();
+    for content in [marked.into(), utf16, latin1_comment] {
+        std::fs::write::<_, Vec<u8>>(home.path().join(".pgpass"), content).unwrap();
+        assert_eq!(passwords("postgres://u@a"), ["first"]);
+    }
 }
 
 #[test]
