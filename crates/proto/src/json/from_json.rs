@@ -2,8 +2,10 @@
 //!
 //! serde_json reads the text, and each value is written to the message as soon as it has been read. The rules are those
 //! of protobuf's JSON mapping as etcd applies it: unknown fields and enum names are ignored, fields have two spellings,
-//! numbers may be strings, and bytes are in either alphabet of base64.
+//! numbers may be strings, and bytes are in either alphabet of base64. The exception is a request that changes the
+//! store, in which an unknown name is refused if ignoring it would alter the change.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use base64::Engine as _;
@@ -13,7 +15,8 @@ use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::json::schema::{Field, FieldType, MessageId, MessageSchema};
+use crate::json::ignored::UnknownFields;
+use crate::json::schema::{EnumId, Field, FieldType, MessageId, MessageSchema};
 
 /// Largest integer that a floating-point number represents unambiguously: 2^53 - 1.
 const MAX_EXACT: f64 = 9_007_199_254_740_991.0;
@@ -34,6 +37,11 @@ pub enum JsonError {
     /// The text ends within the object.
     #[error("unexpected EOF")]
     Incomplete,
+    /// Fields follow the end of the request.
+    #[error(
+        "more fields follow the end of the JSON object: check its braces, and send one object in each request"
+    )]
+    Surplus,
     /// The text is not JSON, or a value doesn't fit its field.
     #[error("proto: (line {line}:{column}): {message}")]
     Invalid {
@@ -77,10 +85,42 @@ pub fn convert(message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usiz
     let mut objects = serde_json::Deserializer::from_slice(json);
     MessageWriter {
         message: message.get(),
+        unknown: UnknownNames::Ignored,
         to,
     }
     .deserialize(&mut objects)?;
     Ok(objects.into_iter::<IgnoredAny>().byte_offset())
+}
+
+/// Like [`convert`], for the only request of a call that changes the store.
+///
+/// # Errors
+/// Also returns an error if the change would differ from the intended one: if an unknown name seems to stand for a
+/// known one, or if a second request follows.
+pub fn convert_change(message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<(), JsonError> {
+    let mut objects = serde_json::Deserializer::from_slice(json);
+    MessageWriter {
+        message: message.get(),
+        unknown: UnknownNames::Checked,
+        to,
+    }
+    .deserialize(&mut objects)?;
+
+    // A brace that closes too early also leaves fields behind, which then follow a comma.
+    let end = objects.into_iter::<IgnoredAny>().byte_offset();
+    let rest = json.get(end..).unwrap_or_default();
+    if rest.contains(&b':') {
+        return Err(JsonError::Surplus);
+    }
+    Ok(())
+}
+
+/// What becomes of unknown fields and enum names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnknownNames {
+    Ignored,
+    /// They are ignored only if that doesn't alter what is written.
+    Checked,
 }
 
 /// Appends a length-delimited value. `write` appends the content, and its length is inserted afterwards.
@@ -108,6 +148,7 @@ fn delimited<T, E>(
 /// Writes an object as a message.
 struct MessageWriter<'w> {
     message: &'static MessageSchema,
+    unknown: UnknownNames,
     to: &'w mut Vec<u8>,
 }
 
@@ -130,9 +171,15 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
         // These are bit sets, indexed by the position of the field or oneof in the message.
         let mut seen_fields = 0u64;
         let mut set_oneofs = 0u64;
-        while let Some(name) = object.next_key_seed(FieldName(self.message))? {
-            let Some((index, field)) = name else {
-                object.next_value::<IgnoredAny>()?;
+        let mut unknown_fields = UnknownFields::of(self.message);
+        while let Some(name) = object.next_key_seed(FieldName)? {
+            let Some((index, field)) = self.message.field_named(&name) else {
+                match self.unknown {
+                    UnknownNames::Ignored => {
+                        object.next_value::<IgnoredAny>()?;
+                    }
+                    UnknownNames::Checked => unknown_fields.add(&name, object.next_value()?),
+                }
                 continue;
             };
 
@@ -147,6 +194,7 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
             let is_given = object.next_value_seed(ValueWriter {
                 field,
                 is_element: false,
+                unknown: self.unknown,
                 to: self.to,
             })?;
 
@@ -161,30 +209,34 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
                 set_oneofs |= 1 << oneof;
             }
         }
-        Ok(())
+        unknown_fields.check(seen_fields).map_err(A::Error::custom)
     }
 }
 
-/// Reads a field name, and looks it up in the message.
-struct FieldName(&'static MessageSchema);
+/// Reads a field name, without copying it unless it has escapes.
+struct FieldName;
 
 impl<'de> DeserializeSeed<'de> for FieldName {
-    type Value = Option<(usize, &'static Field)>;
+    type Value = Cow<'de, str>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for FieldName {
-    type Value = Option<(usize, &'static Field)>;
+impl<'de> Visitor<'de> for FieldName {
+    type Value = Cow<'de, str>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the name of a field")
     }
 
+    fn visit_borrowed_str<E: Error>(self, name: &'de str) -> Result<Self::Value, E> {
+        Ok(Cow::Borrowed(name))
+    }
+
     fn visit_str<E: Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.field_named(name))
+        Ok(Cow::Owned(name.to_owned()))
     }
 }
 
@@ -193,6 +245,7 @@ struct ValueWriter<'w> {
     field: &'static Field,
     /// True for an element of a list.
     is_element: bool,
+    unknown: UnknownNames,
     to: &'w mut Vec<u8>,
 }
 
@@ -247,6 +300,17 @@ impl ValueWriter<'_> {
             // Negative numbers are encoded in two's complement with 64 bits.
             _ => Ok(self.varint(value as u64)),
         }
+    }
+
+    /// Leaves the field out, which selects the default of its enum.
+    fn unknown_enum_name<E: Error>(self, id: EnumId, text: &str) -> Result<bool, E> {
+        let is_default = |default: &str| text.is_empty() || text.eq_ignore_ascii_case(default);
+        if self.unknown == UnknownNames::Ignored || id.name(0).is_some_and(is_default) {
+            return Ok(false);
+        }
+
+        let names = Vec::from_iter(id.names()).join(", ");
+        Err(self.invalid(format_args!("{text:?} is not one of {names}")))
     }
 
     /// Parses a number in a string. Integers may have an exponent or a fraction of zero.
@@ -325,7 +389,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
             | FieldType::Fixed64 => self.parse(text),
             FieldType::Enum(id) => match id.number(text) {
                 Some(number) => self.integer(number.into(), number),
-                None => Ok(false),
+                None => self.unknown_enum_name(id, text),
             },
             FieldType::String => {
                 self.key(WireType::LengthDelimited);
@@ -353,6 +417,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
             let element = ValueWriter {
                 field: self.field,
                 is_element: true,
+                unknown: self.unknown,
                 to: &mut *self.to,
             };
             if list.next_element_seed(element)?.is_none() {
@@ -369,10 +434,18 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
             return Err(self.invalid("an object"));
         }
 
+        // A read within a transaction changes nothing.
+        let message = id.get();
+        let unknown = match message.name.as_str() {
+            "etcdserverpb.RangeRequest" => UnknownNames::Ignored,
+            _ => self.unknown,
+        };
+
         self.key(WireType::LengthDelimited);
         delimited(self.to, |to| {
             MessageWriter {
-                message: id.get(),
+                message,
+                unknown,
                 to,
             }
             .visit_map(object)

@@ -5,6 +5,7 @@
 //! the whole message in memory.
 
 pub mod from_json;
+mod ignored;
 pub mod schema;
 #[cfg(test)]
 mod tests;

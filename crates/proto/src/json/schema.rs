@@ -62,6 +62,8 @@ pub(super) struct Field {
     pub(super) name: String,
     /// Name in lowerCamelCase, which JSON input may use as well.
     pub(super) json_name: String,
+    /// Name in the form of [`fold`].
+    pub(super) folded_name: String,
     pub(super) kind: FieldType,
     pub(super) is_repeated: bool,
     /// Index of the oneof that contains the field.
@@ -169,6 +171,10 @@ impl EnumId {
             .map(|(_, number)| *number)
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        SCHEMA.enums[self.0].iter().map(|(name, _)| name.as_str())
+    }
+
     pub(super) fn name(&self, number: i32) -> Option<&str> {
         SCHEMA.enums[self.0]
             .iter()
@@ -265,11 +271,20 @@ impl<'d> Declared<'d> {
             number: field.number().unsigned_abs(),
             name: field.name().to_owned(),
             json_name: field.json_name().to_owned(),
+            folded_name: fold(field.name()),
             kind,
             is_repeated: field.label() == Label::Repeated,
             oneof: field.oneof_index.map(i32::unsigned_abs),
         }
     }
+}
+
+/// Returns a name in lower case and without separators, so that `range_end` and `Range-End` are equal.
+pub(super) fn fold(name: &str) -> String {
+    name.chars()
+        .filter(|c| c.is_alphanumeric())
+        .map(|c| c.to_ascii_lowercase())
+        .collect()
 }
 
 /// Resolves a reference to a type, which is its full name after a dot.

@@ -3,6 +3,7 @@
 mod browsers;
 #[cfg(unix)]
 mod http;
+mod input;
 mod memory;
 mod resets;
 mod streams;

@@ -14,10 +14,10 @@ use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
-use stentor_conventions::bug;
-use stentor_proto::grpc::framing;
+use stentor_conventions::{bug, text};
 use stentor_proto::grpc::methods::METHODS;
-use stentor_proto::json::from_json::{self, JsonError};
+use stentor_proto::grpc::{Audit, framing};
+use stentor_proto::json::from_json;
 use stentor_proto::json::schema::{self, MessageId};
 use stentor_proto::json::to_json::{PieceWriter, Style};
 use stentor_transport::{Charge, JSON_FACTOR};
@@ -48,6 +48,8 @@ pub(super) struct Gateway {
 pub(super) struct Route {
     pub(super) grpc_path: &'static str,
     pub(super) method: schema::MethodSchema,
+    /// True if a call may change the store or the cluster.
+    is_change: bool,
 }
 
 /// A part of the JSON for a response of a stream.
@@ -75,8 +77,12 @@ impl Gateway {
                 let Some(method) = schema::MethodSchema::at(row.path) else {
                     panic!("{} is not declared", row.path)
                 };
-                let grpc_path = row.path;
-                routes.insert(*json_path, Route { grpc_path, method });
+                let route = Route {
+                    grpc_path: row.path,
+                    method,
+                    is_change: row.audit == Audit::Always,
+                };
+                routes.insert(*json_path, route);
             }
         }
 
@@ -197,20 +203,29 @@ async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Respons
 }
 
 /// Converts the first object in `json` to a framed message. Empty input is treated as an empty object.
-fn frame_first_message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
+fn frame_first_message(route: Route, json: &[u8]) -> Result<Vec<u8>, Status> {
+    let text = text::decode(json).map_err(malformed_request)?;
+    let json = text.as_bytes();
+
     let mut framed = Vec::with_capacity(json.len());
     framing::append(&mut framed, |to| {
         if json.trim_ascii().is_empty() {
-            return Ok(());
+            Ok(())
+        } else if route.is_change {
+            from_json::convert_change(route.method.input, json, to)
+        } else {
+            from_json::convert(route.method.input, json, to).map(|_| ())
         }
-        from_json::convert(id, json, to).map(|_| ())
     })
     .map_err(malformed_request)?;
     Ok(framed)
 }
 
 /// Converts all objects in `json` to framed messages.
-pub(super) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
+pub(super) fn messages(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
+    let text = text::decode(json).map_err(malformed_request)?;
+    let mut json = text.as_bytes();
+
     let mut framed = Vec::with_capacity(json.len());
     while !json.trim_ascii().is_empty() {
         let consumed_bytes = framing::append(&mut framed, |to| from_json::convert(id, json, to))
@@ -232,7 +247,7 @@ async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<
     let messages = if route.method.client_streams {
         messages(route.method.input, &json)?
     } else {
-        frame_first_message(route.method.input, &json)?
+        frame_first_message(route, &json)?
     };
     call::request(parts, route.grpc_path, Body::from(messages))
 }
@@ -305,7 +320,7 @@ fn json_response(body: Body) -> Response {
     response
 }
 
-fn malformed_request(error: JsonError) -> Status {
+fn malformed_request(error: impl std::error::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
