@@ -166,13 +166,26 @@ fn queue_name(key: &Bytes, lease: LeaseId) -> Option<Bytes> {
     (id == lease.get()).then(|| key.slice(..end))
 }
 
-/// Reads the length of a queue and its [`SHOWN_KEYS`] oldest keys. As in the Lock service, every key with the prefix
-/// `name` is part of the queue.
+/// Reads the length of a queue and its [`SHOWN_KEYS`] oldest keys. As in the Lock and Election services, the keys of
+/// longer names are part of a lock's queue, but not of an election's.
 fn read_queue(view: &StateView, name: Bytes) -> Result<Queue, Error> {
     let keys = KeyInterval::prefix(name.clone());
+    let all_keys = || view.index().range(&keys, view.revision());
+    let is_own = |key: &[u8]| {
+        key.strip_prefix(&name[..])
+            .is_some_and(|rest| !rest.contains(&b'/'))
+    };
+
+    // The keys of an election differ from those of a lock only in that they have values.
+    let own_pair = match all_keys().find(|(key, _)| is_own(key)) {
+        Some((key, _)) => view.pair_at(key, view.revision())?,
+        None => None,
+    };
+    let is_election = own_pair.is_some_and(|pair| !pair.value.is_empty());
+
     let mut oldest_keys = BTreeSet::new();
     let mut length = 0;
-    for (key, found) in view.index().range(&keys, view.revision()) {
+    for (key, found) in all_keys().filter(|(key, _)| !is_election || is_own(key)) {
         length += 1;
         oldest_keys.insert((found.newest.map(|generation| generation.create), key));
         if oldest_keys.len() > SHOWN_KEYS {
