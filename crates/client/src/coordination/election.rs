@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use stentor_conventions::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::coordination::queue::{self, Session};
+use crate::coordination::queue::{self, QueueKind, Session};
 use crate::transport::runtime;
 use crate::txn::{list, put};
 use crate::{Client, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Update};
@@ -75,8 +75,8 @@ impl Client {
     /// Returns the election with this name. One candidate leads at a time; the others follow in the order in which they
     /// campaigned.
     ///
-    /// **Names nest**, as [those of locks](Self::lock) do: a candidate for `/leader/billing/eu` also counts as one for
-    /// `/leader/billing`.
+    /// Unlike [locks](Self::lock), elections are independent of each other: a candidate for `/leader/billing/eu` is
+    /// none for `/leader/billing`.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -122,18 +122,21 @@ impl Election {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn leader(&self) -> Result<Option<KeyValue>> {
-        let oldest = list(self.candidates()).oldest_first().limit(1);
+        let range = self.candidates();
+        let oldest = list(range.clone()).oldest_first().limit(1);
         let outcome = self.client.txn().then(oldest).await?;
 
-        let leader = outcome.pair(0).cloned();
-        self.warn_if_nested(leader.as_ref());
-        Ok(leader)
-    }
-
-    fn warn_if_nested(&self, leader: Option<&KeyValue>) {
-        if let Some(leader) = leader {
-            queue::warn_if_nested(&self.client, &self.candidates(), leader.key());
+        let is_candidate = |pair: &&KeyValue| !queue::is_nested(&range, pair.key());
+        if outcome.pair(0).as_ref().is_none_or(is_candidate) {
+            return Ok(outcome.pair(0).cloned());
         }
+
+        // The oldest key belongs to another election, and no range excludes such keys.
+        let listing = self.client.list(range.clone()).await?;
+        let candidates = listing.pairs().iter().filter(is_candidate);
+        Ok(candidates
+            .min_by_key(|pair| pair.create_revision())
+            .cloned())
     }
 
     /// Observes the leader and its changes.
@@ -176,7 +179,14 @@ impl Campaign {
 
     async fn run(self) -> Result<Leadership> {
         let Election { client, name } = self.election;
-        let ownership = Ownership::acquire(&client, &name, self.session, self.value).await?;
+        let ownership = Ownership::acquire(
+            &client,
+            QueueKind::Election,
+            &name,
+            self.session,
+            self.value,
+        )
+        .await?;
         Ok(Leadership(ownership))
     }
 }
@@ -221,14 +231,15 @@ impl Observe {
     async fn start(self) -> Result<Observation> {
         runtime::current()?;
 
-        let mut updates = self.0.client.follow(self.0.candidates());
+        let range = self.0.candidates();
+        let mut updates = self.0.client.follow(range.clone());
         let mut candidates = Candidates::new();
         updates
-            .drain_until_synced(|update| update_candidates(&mut candidates, update))
+            .drain_until_synced(|update| update_candidates(&range, &mut candidates, update))
             .await?;
 
         Ok(Observation {
-            leaders: Box::pin(leaders(self.0, candidates, updates)),
+            leaders: Box::pin(leaders(range, candidates, updates)),
         })
     }
 }
@@ -245,13 +256,12 @@ fn leader_of(candidates: &Candidates) -> Option<KeyValue> {
 
 /// Yields the current leader's pair, and again whenever that pair changes.
 fn leaders(
-    election: Election,
+    range: KeyRange,
     mut candidates: Candidates,
     mut updates: Follow,
 ) -> impl Stream<Item = Result<Option<KeyValue>>> {
     stream! {
         let mut leader = leader_of(&candidates);
-        election.warn_if_nested(leader.as_ref());
         yield Ok(leader.clone());
 
         while let Some(update) = updates.next().await {
@@ -259,18 +269,18 @@ fn leaders(
                 // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
                 Ok(Update::Synced(_)) if leader_of(&candidates) != leader => {
                     leader = leader_of(&candidates);
-                    election.warn_if_nested(leader.as_ref());
                     yield Ok(leader.clone());
                 }
-                Ok(update) => update_candidates(&mut candidates, update),
+                Ok(update) => update_candidates(&range, &mut candidates, update),
                 Err(error) => yield Err(error),
             }
         }
     }
 }
 
-fn update_candidates(candidates: &mut Candidates, update: Update) {
+fn update_candidates(range: &KeyRange, candidates: &mut Candidates, update: Update) {
     match update {
+        Update::Put(pair) if queue::is_nested(range, pair.key()) => {}
         Update::Put(pair) => {
             candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached());
         }

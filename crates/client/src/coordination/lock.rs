@@ -7,7 +7,7 @@ use bytes::Bytes;
 use stentor_conventions::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::coordination::queue::Session;
+use crate::coordination::queue::{QueueKind, Session};
 use crate::coordination::queue_key::QueueWait;
 use crate::{Client, Error, ErrorKind, IntoBytes, Lease, Ownership, Result};
 
@@ -112,6 +112,7 @@ impl Lock {
     pub async fn try_lock(self) -> Result<LockGuard> {
         let ownership = Ownership::enter(
             &self.client,
+            QueueKind::Lock,
             &self.name,
             self.session,
             Bytes::new(),
@@ -124,8 +125,14 @@ impl Lock {
     }
 
     async fn lock(self) -> Result<LockGuard> {
-        let ownership =
-            Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?;
+        let ownership = Ownership::acquire(
+            &self.client,
+            QueueKind::Lock,
+            &self.name,
+            self.session,
+            Bytes::new(),
+        )
+        .await?;
         Ok(LockGuard(ownership))
     }
 }

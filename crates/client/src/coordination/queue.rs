@@ -12,11 +12,21 @@ use crate::coordination::queue_key::{JoinedQueue, LeaseOwner, QueueKey, QueueWai
 use crate::transport::runtime;
 use crate::txn::{get, list};
 use crate::{
-    Client, Error, ErrorKind, KeyRange, Lease, LeaseLoss, LeaseState, Ownership, Result, Revision,
+    Client, Error, ErrorKind, KeyRange, KeyValue, Lease, LeaseLoss, LeaseState, Ownership, Result,
+    Revision,
 };
 
 /// Default TTL of leases created for a lock or an election.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
+
+/// What a queue is for, which determines its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueueKind {
+    /// The keys of longer names count too, as they do for etcd's clients. A program may rely on that.
+    Lock,
+    /// Only the keys of this very name count.
+    Election,
+}
 
 /// Lease to which the key is attached.
 #[derive(Clone, Debug)]
@@ -61,12 +71,13 @@ impl Ownership {
     /// key.
     pub(super) async fn acquire(
         client: &Client,
+        kind: QueueKind,
         name: &Bytes,
         session: Session,
         value: Bytes,
     ) -> Result<Ownership> {
         let Some(ownership) =
-            Ownership::enter(client, name, session, value, QueueWait::ForTurn).await?
+            Ownership::enter(client, kind, name, session, value, QueueWait::ForTurn).await?
         else {
             return Err(Error::internal(bug!(
                 "stopped waiting in the queue {name:?}"
@@ -78,13 +89,14 @@ impl Ownership {
     /// Like [`acquire`](Self::acquire). With [`QueueWait::Never`], returns `None` if the queue is not empty.
     pub(super) async fn enter(
         client: &Client,
+        kind: QueueKind,
         name: &Bytes,
         session: Session,
         value: Bytes,
         wait: QueueWait,
     ) -> Result<Option<Ownership>> {
         runtime::current()?;
-        let entered = Ownership::join_and_wait(client, name, session, value, wait).await;
+        let entered = Ownership::join_and_wait(client, kind, name, session, value, wait).await;
 
         // Closing the client revokes the lease, and each step would report that as a different error.
         if client.core.lifetime.is_closing() {
@@ -96,6 +108,7 @@ impl Ownership {
 
     async fn join_and_wait(
         client: &Client,
+        kind: QueueKind,
         name: &Bytes,
         session: Session,
         value: Bytes,
@@ -112,8 +125,8 @@ impl Ownership {
             let ownership = joined.ownership;
             if !joined.is_first {
                 match wait {
-                    QueueWait::ForTurn => ownership.wait_until_first().await?,
-                    QueueWait::Never if ownership.predecessor().await?.is_some() => {
+                    QueueWait::ForTurn => ownership.wait_until_first(kind).await?,
+                    QueueWait::Never if ownership.predecessor(kind).await?.is_some() => {
                         return Ok(None);
                     }
                     QueueWait::Never => {}
@@ -143,11 +156,11 @@ impl Ownership {
         }
     }
 
-    async fn wait_until_first(&self) -> Result<()> {
+    async fn wait_until_first(&self, kind: QueueKind) -> Result<()> {
         let core = &self.key.client.core;
         let mut retry_delays = core.backoff.start();
         loop {
-            let waited = match self.predecessor().await {
+            let waited = match self.predecessor(kind).await {
                 Ok(None) => return Ok(()),
                 Ok(Some((key, existed_at))) => {
                     wait_for_deletion(&self.key.client, key, existed_at).await
@@ -168,7 +181,7 @@ impl Ownership {
     }
 
     /// Returns the key that directly precedes this client's key in the queue, and a revision at which it existed.
-    async fn predecessor(&self) -> Result<Option<(Bytes, Revision)>> {
+    async fn predecessor(&self, kind: QueueKind) -> Result<Option<(Bytes, Revision)>> {
         let previous_key = list(self.queue.clone())
             .created_before(self.created)
             .newest_first()
@@ -183,16 +196,42 @@ impl Ownership {
             .then(previous_key)
             .await?;
 
-        match outcome.pair(0) {
-            Some(own_pair) if own_pair.create_revision() == self.created => {}
-            _ => return Err(Error::with(ErrorKind::LeaseLost, "its key was deleted")),
-        }
+        self.require_own_key(outcome.pair(0))?;
 
-        let predecessor = outcome.pair(1);
-        if let Some(pair) = predecessor {
-            warn_if_nested(client, &self.queue, pair.key());
+        let Some(ahead) = outcome.pair(1) else {
+            return Ok(None);
+        };
+        match kind {
+            QueueKind::Lock => warn_if_nested(client, &self.queue, ahead.key()),
+            QueueKind::Election if is_nested(&self.queue, ahead.key()) => {
+                return self.preceding_candidate().await;
+            }
+            QueueKind::Election => {}
         }
-        Ok(predecessor.map(|pair| (pair.key().clone(), outcome.revision)))
+        Ok(Some((ahead.key().clone(), outcome.revision)))
+    }
+
+    /// Like [`predecessor`](Self::predecessor), but skips the keys of longer names. No range excludes those, so this
+    /// reads all keys.
+    async fn preceding_candidate(&self) -> Result<Option<(Bytes, Revision)>> {
+        let listing = self.key.client.list(self.queue.clone()).keys_only().await?;
+        let pairs = listing.pairs();
+        self.require_own_key(pairs.iter().find(|pair| pair.key() == self.key()))?;
+
+        let ahead = pairs
+            .iter()
+            .filter(|pair| !is_nested(&self.queue, pair.key()))
+            .filter(|pair| pair.create_revision() < self.created)
+            .max_by_key(|pair| pair.create_revision());
+        Ok(ahead.map(|pair| (Bytes::copy_from_slice(pair.key()), listing.revision())))
+    }
+
+    /// Fails unless the pair that was read for this client's key is still the one that the client has created.
+    fn require_own_key(&self, pair: Option<&KeyValue>) -> Result<()> {
+        match pair {
+            Some(pair) if pair.create_revision() == self.created => Ok(()),
+            _ => Err(Error::with(ErrorKind::LeaseLost, "its key was deleted")),
+        }
     }
 
     /// Waits for a renewal if the lease is doubtful: it may have expired since the key was seen.
@@ -249,14 +288,18 @@ pub(super) fn prefix(name: &Bytes) -> Bytes {
     [&name[..], b"/"].concat().into()
 }
 
-/// Warns if a key that is ahead in a queue belongs to a longer name, such as `/a/b/LEASE` in the queue of `/a`. It counts
-/// all the same, since it does for etcd's clients.
-pub(super) fn warn_if_nested(client: &Client, queue: &KeyRange, ahead: &Bytes) {
+/// Returns whether a key in the range of a queue belongs to a longer name, such as `/a/b/LEASE` in the range of `/a`.
+pub(super) fn is_nested(queue: &KeyRange, key: &[u8]) -> bool {
     let prefix = queue.covering().start();
-    let rest = ahead.strip_prefix(&prefix[..]).unwrap_or_default();
-    if rest.contains(&b'/') {
+    key.strip_prefix(&prefix[..])
+        .is_some_and(|rest| rest.contains(&b'/'))
+}
+
+/// Warns if a key that is ahead in the queue of a lock belongs to a longer name.
+pub(super) fn warn_if_nested(client: &Client, queue: &KeyRange, ahead: &Bytes) {
+    if is_nested(queue, ahead) {
         tracing::warn!(
-            prefix = %client.namespace.text(prefix),
+            prefix = %client.namespace.text(queue.covering().start()),
             key = %client.namespace.text(ahead),
             "a lock or election with a longer name is ahead in the queue: \
              to keep the two independent, don't begin one name with the other and a slash"

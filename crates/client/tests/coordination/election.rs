@@ -23,6 +23,35 @@ fn some(value: &str) -> Option<String> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_longer_name_is_another_election() {
+    let server = TestServer::start().await;
+    let [client] = clients(&server);
+    let (election, nested) = (client.election("/lead"), client.election("/lead/eu"));
+    let _nested = soon(nested.campaign("nested")).await.unwrap();
+    let mut leaders = election.observe().await.unwrap();
+    assert_eq!(next(&mut leaders).await, None);
+    assert_eq!(election.leader().await.unwrap(), None);
+
+    let first = soon(election.campaign("one")).await.unwrap();
+    assert_eq!(next(&mut leaders).await, some("one"));
+
+    // A key of another election between two candidates must not hide the first from the second.
+    let _between = soon(client.election("/lead/us").campaign("us"))
+        .await
+        .unwrap();
+    let second = tokio::spawn(election.campaign("two").into_future());
+    queued(&server, "/lead/", 4).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(!second.is_finished());
+    assert_eq!(text(election.leader().await.unwrap()), some("one"));
+
+    first.resign().await.unwrap();
+    let _second = soon(second).await.unwrap().unwrap();
+    assert_eq!(next(&mut leaders).await, some("two"));
+    assert_eq!(text(nested.leader().await.unwrap()), some("nested"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_candidate_leads_and_observers_see_it() {
     let server = TestServer::start().await;
     let [one, two, seer] = clients(&server);

@@ -143,17 +143,13 @@ async fn a_longer_name_ahead_in_a_queue_is_logged() {
 
     let _held = client.lock("tenant/7").await.unwrap();
     client.lock("tenant/7").try_lock().await.unwrap_err();
-    client.election("tenant/7").leader().await.unwrap().unwrap();
     assert_eq!(warnings(), 0);
 
     client.lock("tenant").try_lock().await.unwrap_err();
-    client.election("tenant").leader().await.unwrap().unwrap();
-    let mut leaders = client.election("tenant").observe().await.unwrap();
-    soon(leaders.next()).await;
-    assert_eq!(warnings(), 3);
+    assert_eq!(warnings(), 1);
     assert!(log.contains("prefix=/app/tenant/ key=/app/tenant/7/"));
 
     let waiter = tokio::spawn(client.lock("tenant").into_future());
-    until(|| warnings() == 4).await;
+    until(|| warnings() == 2).await;
     assert!(!waiter.is_finished());
 }

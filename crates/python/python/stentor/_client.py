@@ -243,7 +243,7 @@ class Client(BaseClient, Context):
     def election(self, name: Data) -> Election:
         """Returns the election with this name, which is compatible with `etcdctl elect`.
 
-        Names nest: a candidate for `/leader/billing/eu` also counts as one for `/leader/billing`.
+        Elections are independent: a candidate for `/leader/eu` is none for `/leader`.
         """
         return Election(self._native, name, self._kept_alive)
 

@@ -2,6 +2,8 @@
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::CompactionRequest;
+use stentor_proto::introspectionpb::QueuesRequest;
+use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -10,7 +12,7 @@ use stentor_proto::v3electionpb::{
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::{pairs, queue, revoke, settle, text, unknown};
+use super::{pairs, queue, revoke, settle, text, unknown, wait_for_lock};
 use crate::harness::{TestMember, revision, until};
 
 const MISSING: &str = "\"leader\" field must be provided";
@@ -84,6 +86,43 @@ async fn start() -> TestMember {
         server.grant(lease, 3600).await;
     }
     server
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_longer_name_is_another_election_but_still_blocks_a_lock() {
+    let server = start().await;
+    let mut leaders = observe(&server).await;
+    let nested = CampaignRequest {
+        name: "e/eu".into(),
+        ..candidate(3, "nested")
+    };
+    client(&server).campaign(nested).await.unwrap();
+    unknown(leader(&server).await, "election: no leader");
+
+    let first = campaign(&server, 1, "one").await.unwrap();
+    assert_eq!(leader(&server).await.unwrap(), "one");
+    assert_eq!(observed(&mut leaders).await, "one");
+
+    let mut introspection = IntrospectionClient::new(server.channel());
+    let listed = introspection
+        .queues(QueuesRequest::default())
+        .await
+        .unwrap();
+    let queues = listed.get_ref().queues.iter();
+    let holders: Vec<_> = queues.map(|queue| text(&queue.first[0].value)).collect();
+    assert_eq!(holders, ["one", "nested"]);
+
+    resign(&server, &first).await;
+    let second = campaign(&server, 2, "two").await.unwrap();
+    assert_eq!(observed(&mut leaders).await, "two");
+    resign(&server, &second).await;
+
+    let lock = wait_for_lock(&server, "e", 1).await;
+    settle().await;
+    assert!(!lock.is_finished());
+    revoke(&server, 3).await;
+    lock.await.unwrap().unwrap();
+    server.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

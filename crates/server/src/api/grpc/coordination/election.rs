@@ -24,7 +24,8 @@ impl Election for Coordination {
     /// the queue and updates the value.
     async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
         let (store, CampaignRequest { name, lease, value }) = self.split(request);
-        let acquired = self.acquire(&store, &name, lease, value).await?;
+        let queue = KeyQueue::of_election(&name);
+        let acquired = self.acquire(&store, &queue, lease, value).await?;
         let holder = acquired.ok_or(Error::NotLeader)?;
 
         let leader = Some(LeaderKey {
@@ -41,7 +42,7 @@ impl Election for Coordination {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
         let (store, LeaderRequest { name }) = self.split(request);
-        let keys = store.read(KeyQueue::named(&name).keys()).await?;
+        let keys = store.read(&KeyQueue::of_election(&name)).await?;
 
         let revision = keys.revision();
         let oldest = store
@@ -95,10 +96,10 @@ impl Election for Coordination {
     /// A slow observer misses nothing unless history is compacted. It then continues with the current leader.
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
         let (store, LeaderRequest { name }) = self.split(request);
-        let queue = KeyQueue::named(&name);
+        let queue = KeyQueue::of_election(&name);
 
         let leaders = try_stream! {
-            let now = store.read_with_retries(queue.keys()).await?.revision();
+            let now = store.read_with_retries(&queue).await?.revision();
             let store = store.admitted();
 
             let mut search_at = Some(now);
@@ -146,9 +147,9 @@ async fn find_leader(
     loop {
         // `at` comes from a local event or read, so this member has applied it and needs no linearizable read.
         let keys = if at.is_some() {
-            store.applied(queue.keys())?
+            store.applied(queue)?
         } else {
-            store.read_with_retries(queue.keys()).await?
+            store.read_with_retries(queue).await?
         };
         let from = at.unwrap_or_else(|| keys.revision());
 
@@ -169,10 +170,12 @@ async fn next_candidacy(
     after: Revision,
 ) -> Option<Revision> {
     let mut puts = store.changes(&[queue.keys()], after, Some(FilterType::Nodelete));
-    let events = puts.next().await?;
-
-    let candidate = events.into_iter().next()?.kv?;
-    Some(revision(candidate.mod_revision))
+    loop {
+        let mut pairs = puts.next().await?.into_iter().filter_map(|event| event.kv);
+        if let Some(candidate) = pairs.find(|pair| queue.contains(&pair.key)) {
+            return Some(revision(candidate.mod_revision));
+        }
+    }
 }
 
 /// Converts a revision of the protocol. An invalid revision becomes 0, at which nothing has happened.

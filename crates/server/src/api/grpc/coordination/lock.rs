@@ -5,6 +5,7 @@ use stentor_proto::v3lockpb::lock_server::Lock;
 use stentor_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response};
 
+use super::queue::KeyQueue;
 use super::{Coordination, Error, store};
 use crate::api::grpc::call::Reply;
 
@@ -14,7 +15,7 @@ impl Lock for Coordination {
     async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
         let (store, LockRequest { name, lease }) = self.split(request);
         let holder = self
-            .acquire(&store, &name, lease, Bytes::new())
+            .acquire(&store, &KeyQueue::of_lock(&name), lease, Bytes::new())
             .await?
             .ok_or(Error::LockLost)?;
 

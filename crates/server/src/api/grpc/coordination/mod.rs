@@ -1,7 +1,8 @@
 //! The gRPC services Lock and Election.
 //!
 //! Both are queues of keys: each caller has a key `NAME/LEASE`, attached to its lease, and the oldest key holds the
-//! lock or leads. This is the layout of etcd's own clients, so all of them can wait in the same queue.
+//! lock or leads. This is the layout of etcd's own clients, so all of them can wait in the same queue. A lock also waits
+//! for the keys of longer names, such as `NAME/eu/LEASE`, while an election doesn't.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -142,7 +143,7 @@ impl Coordination {
         (store, request.into_inner())
     }
 
-    /// Joins the queue `name`, and waits until the caller's key is at its head. Returns `None` if the key is deleted
+    /// Joins a queue, and waits until the caller's key is at its head. Returns `None` if the key is deleted
     /// while waiting. If `lease` is 0, grants a lease with a TTL of 60 s.
     ///
     /// # Cancel safety
@@ -150,16 +151,15 @@ impl Coordination {
     async fn acquire(
         &self,
         store: &CallerStore,
-        name: &[u8],
+        queue: &KeyQueue,
         lease: i64,
         value: Bytes,
     ) -> Result<Option<QueueHead>, Error> {
-        let queue = KeyQueue::named(name);
-        let place = QueuePlace::enter(store, &self.background, &queue, lease, value).await?;
+        let place = QueuePlace::enter(store, &self.background, queue, lease, value).await?;
 
         let turn = self
             .stop
-            .run_until_cancelled(place.wait_for_turn(&queue))
+            .run_until_cancelled(place.wait_for_turn(queue))
             .await
             .unwrap_or_else(|| Err(EtcdError::Stopped.into()));
         let failure = match turn {

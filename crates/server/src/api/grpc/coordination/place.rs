@@ -180,7 +180,7 @@ impl QueuePlace {
     async fn wait_until_first(&self, queue: &KeyQueue) -> Result<Option<Revision>, Error> {
         let CallerKey { store, name, .. } = &self.key;
         // This member has applied the caller's write, so an uncontended lock needs no linearizable read.
-        let mut keys = store.applied(queue.keys())?;
+        let mut keys = store.applied(queue)?;
         let store = store.admitted();
 
         loop {
@@ -207,7 +207,7 @@ impl QueuePlace {
                 .changes(&watched, seen, Some(FilterType::Noput))
                 .next()
                 .await;
-            keys = store.read_with_retries(queue.keys()).await?;
+            keys = store.read_with_retries(queue).await?;
         }
     }
 

@@ -13,18 +13,36 @@ use super::store::QueueView;
 pub(super) struct KeyQueue {
     prefix: Bytes,
     keys: KeyInterval,
+    /// True if the keys of a longer name, such as `NAME/eu/LEASE`, wait in this queue too.
+    has_longer_names: bool,
 }
 
 impl KeyQueue {
-    pub(super) fn named(name: &[u8]) -> KeyQueue {
+    /// Returns the queue of a lock. As in etcd, whoever holds `NAME/eu` also blocks `NAME`, which programs may rely on.
+    pub(super) fn of_lock(name: &[u8]) -> KeyQueue {
+        KeyQueue {
+            has_longer_names: true,
+            ..KeyQueue::of_election(name)
+        }
+    }
+
+    /// Returns the queue of an election, which is independent of all other names.
+    pub(super) fn of_election(name: &[u8]) -> KeyQueue {
         let prefix = Bytes::from([name, b"/"].concat());
         KeyQueue {
             keys: KeyInterval::prefix(prefix.clone()),
             prefix,
+            has_longer_names: false,
         }
     }
 
-    /// Returns the range that contains exactly the keys of the queue.
+    /// Returns whether a key waits in this queue.
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        key.strip_prefix(&self.prefix[..])
+            .is_some_and(|rest| self.has_longer_names || !rest.contains(&b'/'))
+    }
+
+    /// Returns the range in which the keys of the queue are.
     pub(super) fn keys(&self) -> &KeyInterval {
         &self.keys
     }

@@ -12,7 +12,6 @@ use stentor_node::{
     Workers, Writes,
 };
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
@@ -28,6 +27,7 @@ use stentor_watch::engine::{Hub, StreamOptions, WatchStream};
 use tokio::time::sleep;
 
 use super::Error;
+use super::queue::KeyQueue;
 
 /// Delay before an operation is tried again.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -80,29 +80,29 @@ impl CallerStore {
         Some(self.local.header(revision))
     }
 
-    /// Reads the keys of a range from this member's applied state, which may lag behind the cluster.
-    pub(super) fn applied(&self, range: &KeyInterval) -> Result<QueueView, Error> {
-        self.authorized_view(self.local.view(), range)
+    /// Reads the keys of a queue from this member's applied state, which may lag behind the cluster.
+    pub(super) fn applied(&self, queue: &KeyQueue) -> Result<QueueView, Error> {
+        self.authorized_view(self.local.view(), queue)
     }
 
-    /// Reads the keys of a range, with all writes that were acknowledged before this call.
-    pub(super) async fn read(&self, range: &KeyInterval) -> Result<QueueView, Error> {
-        self.authorized_view(self.reads.read(Consistency::Linearizable).await?, range)
+    /// Reads the keys of a queue, with all writes that were acknowledged before this call.
+    pub(super) async fn read(&self, queue: &KeyQueue) -> Result<QueueView, Error> {
+        self.authorized_view(self.reads.read(Consistency::Linearizable).await?, queue)
     }
 
-    fn authorized_view(&self, view: StateView, range: &KeyInterval) -> Result<QueueView, Error> {
+    fn authorized_view(&self, view: StateView, queue: &KeyQueue) -> Result<QueueView, Error> {
         // Reading a range needs the same permission as watching it.
-        view.authorize(&self.caller, &auth::AccessRequest::Watch(range))?;
+        view.authorize(&self.caller, &auth::AccessRequest::Watch(queue.keys()))?;
         Ok(QueueView {
             view,
-            range: range.clone(),
+            queue: queue.clone(),
         })
     }
 
     /// Like [`CallerStore::read`], but waits until there is a leader, however long that takes.
-    pub(super) async fn read_with_retries(&self, range: &KeyInterval) -> Result<QueueView, Error> {
+    pub(super) async fn read_with_retries(&self, queue: &KeyQueue) -> Result<QueueView, Error> {
         loop {
-            match self.read(range).await {
+            match self.read(queue).await {
                 Err(error) if error.is_transient() => sleep(RETRY_DELAY).await,
                 read => return read,
             }
@@ -116,7 +116,7 @@ impl CallerStore {
         keys: QueueView,
         search: impl FnOnce(&QueueView) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if keys.view.count(&keys.range) <= MAX_INLINE_SEARCH_KEYS {
+        if keys.view.count(keys.queue.keys()) <= MAX_INLINE_SEARCH_KEYS {
             return Ok(search(&keys));
         }
 
@@ -263,10 +263,10 @@ pub(super) struct TxnOutcome {
     pub(super) pair: Option<KeyValue>,
 }
 
-/// The keys of a range at one revision. A view holds back compaction, so drop it before waiting.
+/// The keys of a queue at one revision. A view holds back compaction, so drop it before waiting.
 pub(super) struct QueueView {
     view: StateView,
-    range: KeyInterval,
+    queue: KeyQueue,
 }
 
 impl QueueView {
@@ -278,7 +278,8 @@ impl QueueView {
     pub(super) fn iter(&self) -> impl Iterator<Item = Result<(&[u8], Revision), Error>> {
         self.view
             .index()
-            .range(&self.range, self.view.revision())
+            .range(self.queue.keys(), self.view.revision())
+            .filter(|(key, _)| self.queue.contains(key))
             .map(|(key, found)| {
                 let Some(newest) = found.newest else {
                     // Skipping the key could give a lock to two callers.
@@ -292,7 +293,7 @@ impl QueueView {
     /// Returns the revision that created a key, if it exists.
     pub(super) fn created(&self, key: &[u8]) -> Option<Revision> {
         let found = self.view.index().get(key, self.view.revision())?;
-        if !self.range.contains(key) {
+        if !self.queue.contains(key) {
             return None;
         }
         Some(found.newest?.create)
@@ -306,18 +307,36 @@ impl QueueView {
         &self,
         revision: Revision,
     ) -> Result<Option<KeyValue>, stentor_mvcc::Error> {
-        let (key, range_end) = self.range.to_wire();
-        let request = RangeRequest {
-            key,
-            range_end,
-            revision: revision.get(),
-            limit: 1,
-            sort_target: SortTarget::Create.into(),
-            sort_order: SortOrder::Ascend.into(),
-            ..RangeRequest::default()
-        };
+        if self
+            .view
+            .compacted()
+            .is_some_and(|compacted| revision < compacted)
+        {
+            return Err(stentor_mvcc::Error::Refused(EtcdError::Compacted));
+        }
 
-        Ok(self.view.range(&request)?.kvs.into_iter().next())
+        let mut oldest: Option<(i64, &[u8])> = None;
+        let keys = self.view.index().range(self.queue.keys(), revision);
+        for (key, found) in keys.filter(|(key, _)| self.queue.contains(key)) {
+            // The index knows the creation only of a key that hasn't changed since.
+            let created = match found.newest {
+                Some(newest) => Some(newest.create.get()),
+                None => self
+                    .view
+                    .pair_at(key, revision)?
+                    .map(|pair| pair.create_revision),
+            };
+            if let Some(created) = created
+                && oldest.is_none_or(|(oldest_created, _)| created < oldest_created)
+            {
+                oldest = Some((created, key));
+            }
+        }
+
+        match oldest {
+            Some((_, key)) => self.view.pair_at(key, revision),
+            None => Ok(None),
+        }
     }
 }
 
