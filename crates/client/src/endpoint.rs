@@ -42,8 +42,10 @@ impl InvalidEndpoint {
 const EXPECTED: &str = "expected host:port, http://host:port or https://host:port";
 
 impl Endpoint {
-    /// Parses `host:port`, `http://host:port` or `https://host:port`, with or without a trailing slash.
+    /// Parses `host:port`, `http://host:port` or `https://host:port`, with or without a trailing slash. White space
+    /// around it is ignored.
     pub(crate) fn parse(text: &str) -> Result<Endpoint, InvalidEndpoint> {
+        let text = text.trim();
         let (scheme, address) = match text.split_once("://") {
             None => (Scheme::Unstated, text),
             Some(("http", address)) => (Scheme::Http, address),
@@ -125,6 +127,7 @@ mod tests {
             assert_eq!(endpoint.authority(), "127.0.0.1:2379");
             assert_eq!(endpoint.to_string(), text);
         }
+        assert_eq!(Endpoint::parse(" a:1\r\n"), Endpoint::parse("a:1"));
         assert_eq!(
             Endpoint::parse("[::1]:2379").unwrap().authority(),
             "[::1]:2379"

@@ -7,6 +7,11 @@ def keys(pairs):
     return [pair.key for pair in pairs]
 
 
+def test_a_list_of_endpoints_may_have_spaces_and_a_final_comma(server):
+    with stentor.Client(f" {server.endpoint},\r\n") as client:
+        assert client.get("missing") is None
+
+
 def test_text_and_bytes_come_back_as_bytes(client):
     first = client.put("größe", "1")
     second = client.put("größe".encode(), bytearray(b"\xff\0"))

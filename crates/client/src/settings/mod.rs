@@ -48,7 +48,8 @@ impl ClientBuilder {
     /// | `ETCDCTL_COMMAND_TIMEOUT` | the [`call_timeout`](Self::call_timeout) | `5s` |
     /// | `ETCDCTL_KEEPALIVE_TIME`, `ETCDCTL_KEEPALIVE_TIMEOUT` | the two times of [`keep_alive`](Self::keep_alive) | `10s`, `6s` |
     ///
-    /// An empty variable counts as unset. The methods of the builder override the variables.
+    /// An empty variable counts as unset. A line end after a value is ignored, except in a user or a password. The
+    /// methods of the builder override the variables.
     ///
     /// The client uses TLS if a variable asks for it or an endpoint begins with `https://`, but never if all endpoints
     /// begin with `http://`. TLS needs the feature `tls-ring` or `tls-aws-lc`. The system's authorities need
@@ -168,8 +169,8 @@ impl Login {
             return Ok(Some(Login::Token(token)));
         }
 
-        let user = sources.text("user", "")?;
-        let password = sources.text("password", "")?;
+        let user = sources.verbatim("user", "")?;
+        let password = sources.verbatim("password", "")?;
         Login::of_user(&user, &password, ask_password)
     }
 

@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use stentor_conventions::{ParseDurationError, parse_bool, parse_duration};
+use stentor_conventions::{ParseDurationError, parse_bool, parse_duration, text};
 
 use crate::settings::SettingsError;
 
@@ -19,8 +19,18 @@ pub struct SettingSources<'a> {
 }
 
 impl SettingSources<'_> {
-    /// Returns the value of a flag, or else that of its variable, or else `default`.
+    /// Returns the value of a flag, or else that of its variable, or else `default`. A line end after the value is left
+    /// out, since it comes from the file that the value was taken from.
     pub fn text(&self, name: &'static str, default: &str) -> Result<String> {
+        let text = self.verbatim(name, default)?;
+        match text.trim_end_matches(['\r', '\n']) {
+            "" if self.flag(name).is_none() => Ok(default.to_owned()),
+            trimmed => Ok(trimmed.to_owned()),
+        }
+    }
+
+    /// Like [`text`](Self::text), but keeps a line end. A password that was set from the same variable contains it.
+    pub(super) fn verbatim(&self, name: &'static str, default: &str) -> Result<String> {
         if let Some(text) = self.flag(name) {
             return Ok(text.to_owned());
         }
@@ -42,8 +52,12 @@ impl SettingSources<'_> {
     /// Returns the addresses of the servers.
     pub fn endpoints(&self) -> Result<Vec<String>> {
         let list = self.text("endpoints", "127.0.0.1:2379")?;
-        let urls = list.split(',').filter(|url| !url.is_empty());
-        Ok(urls.map(str::to_owned).collect())
+        // etcdctl removes quotes, so they are common in manifests and other places where no shell does that.
+        let urls = text::list(&list).map(|url| url.trim_matches('"'));
+        Ok(urls
+            .filter(|url| !url.is_empty())
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Returns the timeout of a call.

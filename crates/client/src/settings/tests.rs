@@ -33,6 +33,9 @@ fn each_variable_reaches_the_builder() {
     for (name, value, expected) in [
         ("ETCDCTL_ENDPOINTS", "", r#"["127.0.0.1:2379"]"#),
         ("ETCDCTL_ENDPOINTS", "a:1,b:2,", r#"["a:1", "b:2"]"#),
+        ("ETCDCTL_ENDPOINTS", "a:1, b:2\r\n", r#"["a:1", "b:2"]"#),
+        ("ETCDCTL_ENDPOINTS", r#""a:1","b:2""#, r#"["a:1", "b:2"]"#),
+        ("ETCDCTL_DIAL_TIMEOUT", "7s\n", "connect_timeout: 7s"),
         ("ETCDCTL_USER", "app:secret", r#"password of "app""#),
         ("ETCDCTL_AUTH_JWT_TOKEN", "secret", "credentials: token"),
         ("ETCDCTL_COMMAND_TIMEOUT", "1m", "call_timeout: Some(60s)"),
@@ -43,6 +46,16 @@ fn each_variable_reaches_the_builder() {
         let builder = describe_builder(&[(name, value)]);
         assert!(builder.contains(expected), "{name}: {builder}");
     }
+}
+
+#[test]
+fn a_password_keeps_all_its_characters() {
+    let password = "\u{feff}secret \n";
+    let env = [("ETCDCTL_USER", "app"), ("ETCDCTL_PASSWORD", password)];
+    let login = with_sources(&env, |sources| {
+        Login::read(sources, || Err(SettingsError::NoPassword))
+    });
+    assert!(matches!(login, Ok(Some(Login::Password { password: read, .. })) if read == password));
 }
 
 #[test]

@@ -37,7 +37,7 @@ def _endpoint_list(endpoints: str | Iterable[str]) -> list[str]:
     listed = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
     if not all(isinstance(endpoint, str) for endpoint in listed):
         raise TypeError("each endpoint must be a str, such as '127.0.0.1:2379'")
-    return [endpoint.strip() for endpoint in listed]
+    return [endpoint.strip() for endpoint in listed if endpoint.strip()]
 
 
 def _login(user: str | None, password: str | None, token: str | None) -> tuple[str, str] | None:
