@@ -9,7 +9,7 @@ def setting(name):
 def tls_file(name, file):
     return setting(name) or (f"{setting('CERT_DIR')}/{file}" if setting("CERT_DIR") else None)
 
-ENDPOINTS = list(dict.fromkeys((setting("ENDPOINTS") or "127.0.0.1:2379").split(",")))
+ENDPOINTS = list(dict.fromkeys((setting("ENDPOINTS") or "127.0.0.1:2379").replace(",", " ").split()))
 CA, CERT, KEY = tls_file("CACERT", "ca.crt"), tls_file("CERT", "tls.crt"), tls_file("KEY", "tls.key")
 USES_TLS = CA or CERT or "https://" in setting("ENDPOINTS") or setting("INSECURE_TRANSPORT").lower() in ("false", "f", "0")
 

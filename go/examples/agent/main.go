@@ -129,7 +129,7 @@ func must(err error) {
 func configFromEnv() clientv3.Config {
 	endpoints := cmp.Or(os.Getenv("ETCDCTL_ENDPOINTS"), "127.0.0.1:2379")
 	config := clientv3.Config{
-		Endpoints: strings.Split(endpoints, ","),
+		Endpoints: strings.Fields(strings.ReplaceAll(endpoints, ",", " ")),
 		Username:  os.Getenv("ETCDCTL_USER"),
 		Password:  os.Getenv("ETCDCTL_PASSWORD"),
 		// The package follow logs each fault, which clientv3 would only repeat.
