@@ -292,6 +292,7 @@ mod tests {
             ("users add alice", "user add alice"),
             ("lease ls", "lease list"),
             ("tree /a", "ls -r /a"),
+            ("follow --prefix /p/", "watch --follow --prefix /p/"),
         ] {
             assert_eq!(parsed(guess), parsed(meant), "{guess}");
         }

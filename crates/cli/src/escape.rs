@@ -17,6 +17,29 @@ pub(crate) fn text(text: &str) -> String {
     out
 }
 
+/// Escapes only what could control a terminal or falsify its display. Lines and tabs stay, and so does all ordinary text.
+pub(crate) fn controls(bytes: &[u8]) -> String {
+    let mut out = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        let mut chars = chunk.valid().chars().peekable();
+        while let Some(c) = chars.next() {
+            let is_layout = matches!(c, '\n' | '\t') || (c == '\r' && chars.peek() == Some(&'\n'));
+            let changes_direction = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+            if (c.is_control() && !is_layout) || changes_direction {
+                go::quote_char(c, &mut out);
+            } else {
+                out.push(c);
+            }
+        }
+
+        // To a terminal that doesn't use UTF-8, some of these bytes are controls.
+        for byte in chunk.invalid() {
+            let _ = write!(out, "\\x{byte:02x}");
+        }
+    }
+    out
+}
+
 /// Formats a key or a name as a single word: in quotes if it is empty, or has spaces or characters to escape.
 pub(crate) fn word(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
@@ -89,6 +112,16 @@ mod tests {
         assert_eq!(
             text("a\x1b[2J\r\u{9b}\u{202e}\x7f \"é\\"),
             r#"a\x1b[2J\r\u009b\u202e\x7f "é\"#
+        );
+    }
+
+    #[test]
+    fn only_controls_are_escaped_in_other_output() {
+        let ordinary = "é \"a\\b\"\u{a0}👩\u{200d}💻\tx\r\ny\n";
+        assert_eq!(controls(ordinary.as_bytes()), ordinary);
+        assert_eq!(
+            controls(b"\x1b[2J a\rb\x08 \x9b \xc2\x9b \xe2\x80\xae"),
+            r"\x1b[2J a\rb\b \x9b \u009b \u202e"
         );
     }
 

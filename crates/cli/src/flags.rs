@@ -1,5 +1,8 @@
 //! Flags with the conventions of Go's flag libraries, which etcdctl uses.
 
+use std::ffi::OsStr;
+
+use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, ArgAction};
 
 use crate::go;
@@ -43,6 +46,28 @@ fn flag_like_go(mut flag: Arg) -> Arg {
         flag.hide_default_value(true)
     } else {
         flag
+    }
+}
+
+/// Parses an item of a comma-separated list without the white space around it.
+#[derive(Clone)]
+pub(crate) struct ListItem<P>(pub(crate) P);
+
+impl<P: TypedValueParser> TypedValueParser for ListItem<P> {
+    type Value = P::Value;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        flag: Option<&Arg>,
+        item: &OsStr,
+    ) -> Result<P::Value, clap::Error> {
+        let trimmed = item.to_str().map_or(item, |text| OsStr::new(text.trim()));
+        self.0.parse_ref(command, flag, trimmed)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.possible_values()
     }
 }
 

@@ -5,7 +5,8 @@
 //! versions:
 //! - An unsupported output format is refused before the command has any effect.
 //! - An unknown subcommand of `lease`, `endpoint` etc. is an error. etcdctl prints a help page.
-//! - A third argument of `watch` is an error. etcdctl ignores it.
+//! - Surplus arguments and surplus text in a transaction are errors. etcdctl ignores them.
+//! - On a terminal, control characters in the output are escaped.
 //! - `txn` can compare leases, given in hexadecimal, and reports unknown operators. etcdctl panics in both cases.
 //! - `lease revoke -w protobuf` is supported.
 //! - `member add` and other membership changes print the resulting members in `fields` and `table`. etcdctl makes the
@@ -14,8 +15,7 @@
 //! - `move-leader` finds the leader even if other endpoints don't respond.
 //! - A watch continues on another endpoint if its member has no leader. etcdctl ends it. A watch ends with an error
 //!   if the store was replaced, for example by a backup. etcdctl continues in the other history.
-//! - `lock` and `elect` also end if another client deletes their key. `lock` reports if the lock is lost while a
-//!   command runs.
+//! - `lock` and `elect` also end if another client deletes their key. `lock` ends its command if the lock is lost.
 //! - `make-mirror` continues after compaction and outages. With `--rev`, keys keep their prefix.
 //! - With authentication enabled, `endpoint status` also queries learners, which refuse logins.
 //! - `auth status`, `user get` and `user list` support `-w fields`. A user can't have an empty password, and passwords
@@ -42,6 +42,7 @@ mod flags;
 mod go;
 mod guesses;
 mod help;
+mod input;
 mod interrupts;
 mod json;
 mod moment;
@@ -64,7 +65,7 @@ fn main() {
         Ok(()) => 0,
         Err(CliFailure { exit, message }) => {
             if let Some(message) = message {
-                eprintln!("Error: {message}");
+                eprintln!("Error: {}", escape::controls(message.as_bytes()));
                 if let Some(advice) = failure::advice(&message) {
                     print::hint(advice);
                 }
@@ -78,12 +79,14 @@ fn main() {
 }
 
 fn start() -> Result<()> {
-    // The guard isn't a command for users, so the parser, its help and its completions don't know it.
+    // These aren't commands for users, so the parser, its help and its completions don't know them.
     let words: Vec<_> = std::env::args_os().collect();
-    if let [_, first, command @ ..] = &words[..]
-        && first == cmd::GUARD_ARGUMENT
-    {
-        return cmd::run_guard(command);
+    match &words[..] {
+        [_, first, rest @ ..] if first == cmd::GUARD_ARGUMENT => return cmd::run_guard(rest),
+        [_, first, rest @ ..] if first == cmd::SUPERVISOR_ARGUMENT => {
+            return cmd::run_supervisor(rest);
+        }
+        _ => {}
     }
 
     let Some(mut args) = args::parse(words)? else {

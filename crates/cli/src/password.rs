@@ -3,8 +3,10 @@
 use std::io::{IsTerminal as _, stderr, stdin};
 
 use console::Term;
+use stentor_conventions::password;
 
 use crate::failure::{CliFailure, Result};
+use crate::input;
 
 /// Asks for a password on the terminal. If standard input is not a terminal, reads its next line instead, so that
 /// scripts can supply the password.
@@ -39,6 +41,9 @@ pub(crate) fn ask_new(user: &str, interactive: bool) -> Result<String> {
     if password.is_empty() {
         return Err(CliFailure::args("empty password"));
     }
+    if !stdin().is_terminal() {
+        password::check_new(&password).map_err(CliFailure::args)?;
+    }
 
     if interactive {
         let repeated = ask(&format!("Type password of {user} again for confirmation: "))?;
@@ -49,18 +54,20 @@ pub(crate) fn ask_new(user: &str, interactive: bool) -> Result<String> {
     Ok(password)
 }
 
-/// Reads a password from a file, without the line break at its end.
+/// Reads a password from a file.
 pub(crate) fn read_file(path: &str) -> Result<String> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    password::read(path).map_err(|error| {
         CliFailure::from(error).with_context(&format!("can't read the password from {path}"))
-    })?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    })
 }
 
-/// Reads one line of standard input, without its newline. The rest of the input remains available to the command.
+/// Reads a password from one line of standard input. The rest of the input remains available to the command.
 fn next_line() -> Result<String> {
-    let mut line = String::new();
-    stdin().read_line(&mut line)?;
-    line.truncate(line.trim_end_matches(['\r', '\n']).len());
-    Ok(line)
+    let unreadable = |error: &dyn std::error::Error| {
+        CliFailure::input(error).with_context("can't read the password from standard input")
+    };
+
+    let line = input::lines().line().map_err(|error| unreadable(&error))?;
+    let password = password::parse(&line).map_err(|error| unreadable(&error))?;
+    Ok(password.to_owned())
 }

@@ -8,7 +8,7 @@ const CLEAR_LINE: &str = "\x1b[K";
 /// Formats the text for redrawing in place, and truncates long lines so that they don't wrap.
 pub(crate) fn redraw_text(text: &[u8], columns: usize) -> String {
     let mut out = HOME.to_owned();
-    for line in String::from_utf8_lossy(text).lines() {
+    for line in crate::escape::controls(text).lines() {
         out.push_str(&console::truncate_str(line, columns, ""));
         out.push_str(CLEAR_LINE);
         out.push('\n');

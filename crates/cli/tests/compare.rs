@@ -42,7 +42,11 @@ fn errors(stderr: &str) -> String {
     for line in stderr.lines() {
         let line = line
             .replace("etcdctl", "stentorctl")
-            .replace(" (log in with --user NAME)", "");
+            .replace(" (log in with --user NAME)", "")
+            .replace(
+                " (each of the three parts of a transaction must end with an empty line)",
+                "",
+            );
         if begins_help(&line) {
             break;
         }

@@ -149,6 +149,68 @@ fn losing_the_lock_ends_the_command() {
     }
 }
 
+/// Starts a script under the lock `l`. Returns once the script has printed `started`.
+fn start_script(server: &Server, flag: &str, script: &str) -> Running {
+    let args = ["lock", "l", flag, "--", "sh", "-c", script];
+    let mut holding = Tool::ours().start(&server.address(), &args);
+    holding.until("started\n");
+    holding
+}
+
+/// Has an orphan, and a child that ignores SIGTERM. Since all share the output, that ends only when all have ended.
+const STUBBORN_SCRIPT: &str = "
+    (sh -c 'sleep 60; echo orphan' &)
+    (trap '' TERM; echo started; sleep 60; echo child)
+    echo script";
+
+#[test]
+fn a_lost_lock_ends_all_processes_of_the_command() {
+    let server = stentor(&[]);
+    for take_away in ["lease revoke ", "del l/"] {
+        let holding = start_script(&server, "--kill-after=100ms", STUBBORN_SCRIPT);
+        let key = queue(&server, "l/", 1).remove(0);
+        let line = key.replace("l/", take_away);
+        Tool::ours().ok(&server.address(), &words(&line));
+
+        let run = holding.end();
+        assert_eq!((run.code, run.out.as_str()), (1, "started\n"), "{run:?}");
+        assert!(run.err.contains("the lock was lost"), "{run:?}");
+    }
+}
+
+#[test]
+fn a_command_may_clean_up_but_fails_if_its_lock_is_lost() {
+    let server = stentor(&[]);
+    let script = "trap 'echo cleaned; exit 0' TERM; sh -c 'echo started; exec sleep 60' & wait";
+    let holding = start_script(&server, "--kill-after=1h", script);
+    Tool::ours().ok(&server.address(), &words("del --prefix l/"));
+
+    let run = holding.end();
+    assert_eq!((run.code, run.out.as_str()), (1, "started\ncleaned\n"));
+}
+
+#[test]
+fn the_command_ends_if_the_holder_is_killed() {
+    let server = stentor(&[]);
+    let holding = start_script(&server, "--ttl=1h", "echo started; sleep 60; echo script");
+    assert_eq!(interrupt(holding, Signal::KILL).out, "started\n");
+}
+
+#[test]
+fn a_daemon_of_a_finished_command_is_left_alone() {
+    let server = stentor(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let fifo = dir.path().join("fifo");
+    let script = format!("mkfifo {0}; cat {0} & echo started", fifo.display());
+    let holding = start_script(&server, "--ttl=1h", &script);
+
+    queue(&server, "l/", 0);
+    // Opening the pipe would block if the daemon were gone.
+    std::thread::spawn(move || std::fs::write(fifo, "alive\n"));
+    let run = holding.end();
+    assert_eq!((run.code, run.out.as_str()), (0, "started\nalive\n"));
+}
+
 #[test]
 fn observers_see_every_leader_in_order() {
     let server = stentor(&[]);

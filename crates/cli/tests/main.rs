@@ -16,6 +16,7 @@ mod guesses;
 mod guide;
 mod harness;
 mod history;
+mod input;
 mod locks;
 mod member_set;
 mod members;

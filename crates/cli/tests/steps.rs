@@ -191,7 +191,7 @@ formats!(KV:
     "get '' --prefix --sort-by VALUE --order ASCEND", "get a --consistency s", "get a --limit=-1",
     "put d e --ignore-lease=false", "put a --ignore-value", "put a x --ignore-lease", "del nokey", "del b --prev-kv",
     "del a --prefix --prev-kv=true", "put -- -dash -value", "get -- -dash", "put unicode é\u{301}\u{200b}\u{7}\"\\",
-    "get unicode", "get a extra arguments",
+    "get unicode",
 );
 
 #[test]
@@ -324,9 +324,9 @@ const TXNS: &[&str] = &[
     "value(\"a\") < \"zz\"\nval(\"a\") != \"0\"\n\nget a\n\n\n",
     "version(\"a\") = \"0\"\nver(\"a\") = \"0\"\n\nget a\n\ndel a --prefix\n\n",
     "c(\"a\") > \"0\"\ncreate(\"a\") < \"1000\"\nm(\"a\") > \"0\"\n\n\n\n",
-    "mod(\"a\") > \"0\" extra\n\nput q \"a\\nb\"\nget q\nput q2 \"\\x41é\"\nget q2\nput q3 \"say \\\"hi\\\"\"\nput q4 `raw\\n`\n\n\n",
-    "mod(\"a b\") > \"0\"\n\n\nput \"k k\" 'it is'\nget \"k k\"\nput p2 a'b'c\nput p3 a\"b c\"d\nput p4 ''\nput p5 \"\"\n\n",
-    "\nput q \"unterminated\nput -- -k -v\nget -- -k\n\n\n",
+    "mod(\"a\") > \"0\" # comment\n\nput q \"a\\nb\"\nget q\nput q2 \"\\x41é\"\nget q2\nput q3 \"say \\\"hi\\\"\"\nput q4 `raw\\n`\n\n\n",
+    "mod(\"a b\") > \"0\"\n\n\nput \"k k\" 'it is'\nget \"k k\"\nput p2 a'b'c\nput p3 a\"bc\"d\nput p4 ''\nput p5 \"\"\n\n",
+    "\nput -- -k -v\nget -- -k\n\n\n",
     "\nput a 1\nput a 2\n\n\n",
     "foo\n\n\n",
     "mod(a) > \"0\"\n\n\n\n",

@@ -34,6 +34,8 @@ impl DefragArgs {
             return super::etcdutl::defragment(data_dir);
         }
 
+        super::refuse_stray_endpoints(&self.ignored)?;
+
         let long_running = session.long_running();
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {

@@ -49,6 +49,10 @@ enum EndpointCommand {
 impl EndpointArgs {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse_format(OutputFormat::Protobuf)?;
+        let (EndpointCommand::Status { ignored }
+        | EndpointCommand::Health { ignored }
+        | EndpointCommand::Hashkv { ignored, .. }) = &self.command;
+        super::refuse_stray_endpoints(ignored)?;
 
         let endpoints = match all_endpoints(session, self.cluster).await {
             Err(failure)

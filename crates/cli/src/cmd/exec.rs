@@ -28,9 +28,10 @@ impl Exec {
         })
     }
 
-    /// Returns the command line `stentorctl FIRST_ARGUMENT`, followed by this one.
-    pub(crate) fn through_stentorctl(&self, first_argument: &str) -> io::Result<Exec> {
-        let mut args = vec![first_argument.into(), self.program.clone()];
+    /// Returns the command line `stentorctl FIRST_ARGUMENTS`, followed by this one.
+    pub(crate) fn through_stentorctl(&self, first_arguments: &[&str]) -> io::Result<Exec> {
+        let mut args: Vec<_> = first_arguments.iter().map(OsString::from).collect();
+        args.push(self.program.clone());
         args.extend_from_slice(&self.args);
         Ok(Exec {
             program: os::this_program()?.into(),
@@ -50,12 +51,6 @@ impl Exec {
     }
 
     /// Runs the program with these environment variables and waits for it to exit. Fails if it can't be started.
-    pub(crate) async fn status(&self, env: Vec<(&str, OsString)>) -> Result<ExitStatus, String> {
-        let status = self.run(env, Stdio::null()).await;
-        status.map_err(|error| self.describe_start_failure(&error))
-    }
-
-    /// Like [`status`](Self::status), but takes a standard input, and returns the operating system's error unformatted.
     pub(crate) async fn run(
         &self,
         env: Vec<(&str, OsString)>,

@@ -43,6 +43,7 @@ use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest};
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
+pub(crate) use self::coordination::{SUPERVISOR_ARGUMENT, run_supervisor};
 pub(crate) use self::watch::{GUARD_ARGUMENT, run_guard};
 use crate::failure::{CliFailure, Result, text};
 use crate::session::Session;
@@ -257,6 +258,29 @@ fn only_argument(arguments: Vec<String>, command: &str, argument_name: &str) -> 
         Err(_) => Err(CliFailure::args(format!(
             "{command} command requires {argument_name} as its argument"
         ))),
+    }
+}
+
+/// Fails if there are more than `count` arguments. etcdctl ignores the others, and so does something else than was meant.
+fn refuse_surplus(arguments: &[OsString], count: usize, advice: &str) -> Result<()> {
+    match arguments.get(count) {
+        Some(surplus) => Err(CliFailure::args(format!(
+            "unexpected argument {}: {advice}",
+            go::quote(surplus.as_encoded_bytes())
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if an argument that a command ignores is an address, since the command would act on other servers instead.
+/// Other words pass, because scripts for etcdctl contain ones like the `true` in `--cluster true`.
+fn refuse_stray_endpoints(ignored: &[String]) -> Result<()> {
+    match ignored.iter().find(|argument| argument.contains(':')) {
+        Some(address) => Err(CliFailure::args(format!(
+            "unexpected argument {}: name the servers with --endpoints, separated by commas",
+            go::quote(address)
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::Read;
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::PutRequest;
 
-use super::{bytes, lease_id};
+use super::{bytes, lease_id, refuse_surplus};
 use crate::failure::{CliFailure, Result};
 use crate::print::{OutputFormat, show};
 use crate::session::Session;
@@ -41,6 +41,12 @@ pub(crate) struct PutArgs {
 impl PutArgs {
     /// Creates the request for these arguments. Reads a missing value from `input`.
     pub(crate) fn request(&self, input: impl Read) -> Result<PutRequest> {
+        refuse_surplus(
+            &self.key_and_value,
+            2,
+            "put quotes around a key or a value that has spaces",
+        )?;
+
         let key = self.key_and_value.first().ok_or_else(usage)?;
         let value = match self.key_and_value.get(1) {
             Some(_) if self.ignore_value => {

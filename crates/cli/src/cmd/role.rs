@@ -170,6 +170,7 @@ impl Range {
                 "--from-key and --prefix flags are mutually exclusive",
             ));
         }
+        super::refuse_surplus(keys, 2, "a permission is for one key, or one range")?;
         let Some(key) = keys.first().map(|key| bytes(key)) else {
             return Ok(None);
         };

@@ -8,7 +8,7 @@ use stentor_proto::introspectionpb::{ClientsRequest, TopRequest, clients_request
 
 use super::{PrefixArgs, only_stentor};
 use crate::failure::{CliFailure, Result};
-use crate::print::{OutputFormat, show};
+use crate::print::{OutputFormat, show, show_styled};
 use crate::progress::with_spinner;
 use crate::screen::redraw_text;
 use crate::session::Session;
@@ -217,7 +217,7 @@ impl TopArgs {
             {
                 Ok(screen) => {
                     interval = screen.refresh.max(MIN_INTERVAL);
-                    show(redraw_text(&screen.text, columns.into()))?;
+                    show_styled(redraw_text(&screen.text, columns.into()))?;
                 }
                 // The client reconnects automatically.
                 Err(error) if error.is_retryable() => eprintln!("{error}; retrying"),

@@ -1,6 +1,7 @@
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use clap::builder::EnumValueParser;
 use console::Term;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
@@ -9,8 +10,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{PrefixArgs, only_stentor};
 use crate::failure::{CliFailure, Result};
+use crate::flags::ListItem;
 use crate::go;
-use crate::print::{OutputFormat, WatcherList, WatcherRows, show};
+use crate::print::{OutputFormat, WatcherList, WatcherRows, show, show_styled};
 use crate::screen::redraw_text;
 use crate::session::Session;
 
@@ -33,7 +35,7 @@ pub(crate) struct WatchersArgs {
     #[command(flatten)]
     within: PrefixArgs,
     /// List only watchers in these states, separated by commas
-    #[arg(long, value_delimiter = ',', value_enum)]
+    #[arg(long, value_delimiter = ',', value_parser = ListItem(EnumValueParser::<StateFilter>::new()))]
     state: Vec<StateFilter>,
     /// Maximum number of rows; by default 100, or the height of the terminal with --follow
     #[arg(long, value_name = "ROWS")]
@@ -177,7 +179,7 @@ impl WatchersArgs {
 
             let text = session.printer.watchers(&list);
             match terminal_size {
-                Some((_, columns)) => show(redraw_text(&text, columns.into()))?,
+                Some((_, columns)) => show_styled(redraw_text(&text, columns.into()))?,
                 None => show(text)?,
             }
             previous_list = Some(list);

@@ -36,8 +36,8 @@ use stentor_proto::etcdserverpb::{LeaseRevokeResponse, ResponseHeader};
 
 use self::fields::FieldWriter;
 use crate::failure::{CliFailure, Exit, Result};
-use crate::json;
 use crate::table::TextTable;
+use crate::{escape, json};
 
 /// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -188,7 +188,19 @@ pub(crate) fn hint(text: &str) {
 }
 
 /// Writes to standard output immediately. If the reader has closed it, the command ends without a message.
+///
+/// Other clients choose keys, values and names, so a terminal gets control characters only as escapes. A pipe or a file
+/// gets the exact bytes.
 pub(crate) fn show(bytes: impl AsRef<[u8]>) -> Result<()> {
+    if std::io::stdout().is_terminal() {
+        show_styled(escape::controls(bytes.as_ref()))
+    } else {
+        show_styled(bytes)
+    }
+}
+
+/// Like [`show`], for output with escape sequences of its own. The caller must have escaped all data in it.
+pub(crate) fn show_styled(bytes: impl AsRef<[u8]>) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes.as_ref()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {

@@ -10,10 +10,12 @@ mod tests;
 use std::fmt::Write as _;
 
 use clap::ValueEnum;
+use clap::builder::EnumValueParser;
 use serde::Serialize;
 
 use self::silent::MetricsPort;
 use crate::failure::{CliFailure, Result};
+use crate::flags::ListItem;
 use crate::print::{OutputFormat, show};
 use crate::session::Session;
 use crate::{escape, json};
@@ -29,7 +31,8 @@ Examples:
   stentorctl doctor --skip backups,disk -w json")]
 pub(crate) struct DoctorArgs {
     /// Checks to leave out
-    #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
+    #[arg(long, value_name = "CHECK,...", value_delimiter = ',',
+        value_parser = ListItem(EnumValueParser::<DoctorCheck>::new()))]
     skip: Vec<DoctorCheck>,
     #[command(flatten)]
     metrics_port: MetricsPort,

@@ -7,7 +7,7 @@ use stentor_client::raw::Error;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::{bytes, key_range, linearizable, refuse_conflicts};
+use super::{bytes, key_range, linearizable, refuse_conflicts, refuse_surplus};
 use crate::failure::{CliFailure, Result};
 use crate::flags::int;
 use crate::moment;
@@ -88,6 +88,7 @@ impl GetArgs {
             return Err(CliFailure::args("`--at` is not supported in transactions"));
         }
 
+        refuse_surplus(&self.key_and_end, 2, "get reads one key, or one range")?;
         let Some(key) = self.key_and_end.first() else {
             return Err(CliFailure::args(
                 "get command needs one argument as key and an optional argument as range_end",

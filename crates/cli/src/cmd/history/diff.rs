@@ -5,7 +5,7 @@ use stentor_client::history::{Difference, Moment};
 
 use super::selection::KeySelection;
 use crate::failure::Result;
-use crate::print::{OutputFormat, diff_json, show, stamp, warn_if_unreliable};
+use crate::print::{OutputFormat, diff_json, show, show_styled, stamp, warn_if_unreliable};
 use crate::session::Session;
 use crate::{json, moment};
 
@@ -71,7 +71,7 @@ impl DiffArgs {
                 Difference::Changed { .. } => changed += 1,
                 Difference::Removed { .. } => removed += 1,
             }
-            show(printer.difference(&difference, self.values))?;
+            show_styled(printer.difference(&difference, self.values))?;
             next = scan.next().await.transpose()?;
         }
         show(format!(

@@ -6,7 +6,7 @@ use stentor_client::history::{History, Moment, Scan, Stamp, Version};
 use super::selection::KeySelection;
 use crate::failure::Result;
 use crate::moment;
-use crate::print::{OutputFormat, show, stamp, versions_json, warn_if_unreliable};
+use crate::print::{OutputFormat, show, show_styled, stamp, versions_json, warn_if_unreliable};
 use crate::session::Session;
 
 /// List the changes of a key or a prefix, with time and user (Stentor only)
@@ -97,7 +97,11 @@ impl HistoryArgs {
 
             tally.add(&version, self.keys.key().len());
             if self.diff && !is_json {
-                show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?;
+                show_styled(printer.version_with_diff(
+                    &version,
+                    version.previous.as_ref(),
+                    is_prefix,
+                ))?;
             } else {
                 versions.push(version);
             }

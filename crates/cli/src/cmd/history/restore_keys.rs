@@ -8,7 +8,7 @@ use super::selection::key_or_prefix;
 use crate::cmd::{PREFIX_FLAG_HINT, bytes};
 use crate::failure::{CliFailure, Exit, Result};
 use crate::interrupts::Interrupts;
-use crate::print::{OutputFormat, restore_json, show, stamp};
+use crate::print::{OutputFormat, restore_json, show, show_styled, stamp};
 use crate::progress::with_spinner;
 use crate::session::Session;
 use crate::{escape, moment};
@@ -155,7 +155,7 @@ impl RestoreFlags {
             return Ok(None);
         }
 
-        show(session.printer.restore_plan(plan, self.values))?;
+        show_styled(session.printer.restore_plan(plan, self.values))?;
         let key_count = format_key_count(plan.changes().len());
         if plan.changes().is_empty() {
             show("Nothing to restore.\n")?;

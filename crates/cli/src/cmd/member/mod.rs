@@ -322,13 +322,15 @@ fn only_member(id: &[String]) -> Result<&str> {
 }
 
 fn parse_peer_urls(peer_urls: &str) -> Result<Vec<String>> {
-    if peer_urls.is_empty() {
+    let urls: Vec<String> = stentor_conventions::text::list(peer_urls)
+        .map(str::to_owned)
+        .collect();
+    if urls.is_empty() {
         return Err(CliFailure::args("member peer urls not provided"));
     }
 
-    let urls: Vec<String> = peer_urls.split(',').map(str::to_owned).collect();
     for url in &urls {
-        check_peer_url(url.trim()).map_err(|fault| CliFailure::error(format!("{fault}: {url}")))?;
+        check_peer_url(url).map_err(|fault| CliFailure::error(format!("{fault}: {url}")))?;
     }
     Ok(urls)
 }

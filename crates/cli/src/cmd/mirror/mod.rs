@@ -137,7 +137,9 @@ impl MirrorArgs {
             require_password(password::ask("Destination password: ")?)
         })?;
         Ok(session.for_cluster(
-            endpoints.split(',').map(str::to_owned).collect(),
+            stentor_conventions::text::list(endpoints)
+                .map(str::to_owned)
+                .collect(),
             login,
             tls,
         ))

@@ -145,7 +145,7 @@ impl Restore {
         let advertised_urls = self
             .initial_advertise_peer_urls
             .as_deref()
-            .map(|urls| normalize_urls(urls.split(',')));
+            .map(|urls| normalize_urls(stentor_conventions::text::list(urls)));
         let Some(cluster) = &self.initial_cluster else {
             // Without `--initial-cluster`, this member would start as a single node and serve old data beside the real
             // cluster.
@@ -158,11 +158,7 @@ impl Restore {
         };
 
         let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for item in cluster
-            .split(',')
-            .map(str::trim)
-            .filter(|item| !item.is_empty())
-        {
+        for item in stentor_conventions::text::list(cluster) {
             let Some((name, url)) = item.split_once('=') else {
                 return Err(CliFailure::args(format!(
                     "--initial-cluster: {item:?} is not in the form NAME=URL"

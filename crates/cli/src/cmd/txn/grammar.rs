@@ -1,10 +1,11 @@
 //! Parser for transactions: comparisons, then two lists of operations, each terminated by an empty line.
 
 use std::ffi::OsString;
-use std::io::BufRead;
+use std::io::{ErrorKind, Read};
 
 use bytes::Bytes;
 use clap::{FromArgMatches as _, Subcommand};
+use stentor_conventions::text::LineReader;
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
@@ -24,7 +25,7 @@ enum Operation {
 
 /// Parses a transaction. Calls `prompt` with the name of each part before reading it.
 pub(crate) fn read(
-    input: &mut impl BufRead,
+    input: &mut LineReader<impl Read>,
     mut prompt: impl FnMut(&str) -> Result<()>,
 ) -> Result<TxnRequest> {
     prompt("compares:")?;
@@ -44,8 +45,8 @@ pub(crate) fn read(
 }
 
 /// Parses lines up to an empty one. `parse_line` may read further lines from the input.
-fn read_block<R: BufRead, T>(
-    input: &mut R,
+fn read_block<R: Read, T>(
+    input: &mut LineReader<R>,
     mut parse_line: impl FnMut(&str, &mut R) -> Result<T>,
 ) -> Result<Vec<T>> {
     let mut items = Vec::new();
@@ -55,22 +56,22 @@ fn read_block<R: BufRead, T>(
         if line.is_empty() {
             return Ok(items);
         }
-        items.push(parse_line(line, input)?);
+        items.push(parse_line(line, input.rest())?);
     }
 }
 
-/// Reads a line without its newline. An unterminated line counts as the end of the input.
-fn read_line(input: &mut impl BufRead) -> Result<String> {
-    let mut line = Vec::new();
-    input
-        .read_until(b'\n', &mut line)
-        .map_err(CliFailure::input)?;
-    if line.pop() != Some(b'\n') {
-        return Err(CliFailure::input("EOF"));
+/// Reads a line. An unterminated line counts as the end of the input, which may have been cut off.
+fn read_line(input: &mut LineReader<impl Read>) -> Result<String> {
+    match input.line() {
+        Ok(line) if line.ends_with('\n') => Ok(line),
+        Ok(_) => Err(CliFailure::input(
+            "EOF (each of the three parts of a transaction must end with an empty line)",
+        )),
+        Err(error) if error.kind() == ErrorKind::InvalidData => Err(CliFailure::input(format!(
+            "{error}, and write other bytes as \"\\xff\""
+        ))),
+        Err(error) => Err(CliFailure::input(error)),
     }
-    String::from_utf8(line).map_err(|_| {
-        CliFailure::input("the line is not valid UTF-8: write other bytes as \"\\xff\"")
-    })
 }
 
 /// Result of parsing a comparison, up to the first error.
@@ -79,9 +80,11 @@ struct ComparisonParts<'a> {
     key: Vec<u8>,
     operator: &'a str,
     value: Option<Vec<u8>>,
+    /// The text after the value.
+    rest: &'a str,
 }
 
-/// Parses `"key") OPERATOR "value"`. Ignores the rest of the line.
+/// Parses `"key") OPERATOR "value"`.
 fn split_comparison(text: &str) -> ComparisonParts<'_> {
     let mut parts = ComparisonParts::default();
     let Some((key, rest)) = go::unquote(text.trim_start_matches(' ')) else {
@@ -96,7 +99,10 @@ fn split_comparison(text: &str) -> ComparisonParts<'_> {
     let (operator, rest) = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
     parts.operator = operator;
 
-    parts.value = go::unquote(rest.trim_start_matches(' ')).map(|(value, _)| value);
+    if let Some((value, rest)) = go::unquote(rest.trim_start_matches(' ')) {
+        parts.value = Some(value);
+        parts.rest = rest.trim();
+    }
     parts
 }
 
@@ -109,6 +115,11 @@ fn compare(line: &str) -> Result<Compare> {
         let detail = format!("; got {target}({key}) {} \"\"", parts.operator);
         return Err(malformed(line, &detail));
     };
+    // A comment can't be a second condition, and etcdctl accepts it.
+    if !parts.rest.is_empty() && !parts.rest.starts_with('#') {
+        let detail = " (text follows the value; write each comparison on a line of its own)";
+        return Err(malformed(line, detail));
+    }
 
     let (target, operand) = match target {
         "ver" | "version" => (
@@ -165,7 +176,7 @@ fn parse_number(value: &[u8], base: u32, line: &str) -> Result<i64> {
 
 /// Parses an operation in the notation of the command line, such as `put key "a value"`. A put without a value uses the
 /// rest of the input as its value.
-fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
+fn operation(line: &str, input: &mut impl Read) -> Result<RequestOp> {
     let words = words(line)?;
     if words.len() < 2 {
         return Err(CliFailure::input(format!(
@@ -198,19 +209,14 @@ fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
 }
 
 /// Splits a line into words like a shell. Double-quoted words may contain escapes, single-quoted ones are literal.
-/// Drops a quote that is not closed.
 pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while !rest.is_empty() {
-        match take_word(rest)? {
-            Some((word, after)) => {
-                words.push(crate::os::string(word)?);
-                rest = after.trim_start();
-            }
-            // Skip the unclosed quote.
-            None => rest = rest[1..].trim_start(),
-        }
+        let (word, after) = take_word(rest)?
+            .ok_or_else(|| CliFailure::input(format!("a quote is not closed: {line}")))?;
+        words.push(crate::os::string(word)?);
+        rest = after.trim_start();
     }
     Ok(words)
 }
@@ -250,7 +256,7 @@ mod tests {
     use crate::failure::Exit;
 
     fn parse(text: &str) -> Result<TxnRequest> {
-        read(&mut text.as_bytes(), |_| Ok(()))
+        read(&mut LineReader::new(text.as_bytes()), |_| Ok(()))
     }
 
     fn message(text: &str) -> String {
@@ -319,7 +325,7 @@ mod tests {
             "invalid txn compare request: mod(\"a\") > \"zz\""
         );
         assert!(message("mod(\"a\") >= \"0\"\n").contains("unknown operator >="));
-        assert_eq!(message("mod(\"a\") > \"0\""), "EOF");
+        assert!(message("mod(\"a\") > \"0\"").starts_with("EOF ("));
     }
 
     #[test]
@@ -350,7 +356,8 @@ mod tests {
             words(r#"a"b c"d "\xff\n" `r`"#),
             [&b"a\"b"[..], b"c\"d", b"\xff\n", b"`r`"]
         );
-        assert_eq!(words(r#"q "open 'too"#), [&b"q"[..], b"open", b"too"]);
-        assert!(super::words(r#"a "\q""#).is_err());
+        for line in [r#"q "open"#, "q 'open", r#"a "\q""#] {
+            assert!(super::words(line).is_err(), "{line}");
+        }
     }
 }

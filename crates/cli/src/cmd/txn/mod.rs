@@ -1,10 +1,15 @@
 pub(super) mod grammar;
 
+use std::io::IsTerminal as _;
+use std::sync::mpsc;
+use std::time::Duration;
+
 use stentor_proto::etcdserverpb::TxnRequest;
 use stentor_proto::etcdserverpb::request_op::Request;
 
 use super::refuse_arguments;
-use crate::failure::Result;
+use crate::failure::{CliFailure, Result};
+use crate::input;
 use crate::print::{OutputFormat, show};
 use crate::progress::with_spinner;
 use crate::session::Session;
@@ -38,7 +43,10 @@ impl TxnArgs {
         refuse_arguments(&self.none, "txn command does not accept argument")?;
         session.printer.refuse_format(OutputFormat::Table)?;
 
-        let request = grammar::read(&mut std::io::stdin().lock(), |part| self.prompt(part))?;
+        let request = grammar::read(&mut input::lines(), |part| self.prompt(part))?;
+        if !std::io::stdin().is_terminal() {
+            refuse_further_input()?;
+        }
 
         let client = session
             .long_running_if(has_range(&request))
@@ -53,6 +61,27 @@ impl TxnArgs {
             show(format!("{part}\n"))?;
         }
         Ok(())
+    }
+}
+
+/// How long to wait for the end of the input, since a program may keep its pipe open until it has the result. A guess.
+const END_OF_INPUT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Fails if text follows the transaction. One empty line too many has then moved operations out of their part.
+fn refuse_further_input() -> Result<()> {
+    let (sender, further_text) = mpsc::channel();
+    std::thread::spawn(move || {
+        let mut input = input::lines();
+        let mut lines = std::iter::from_fn(|| input.line().ok().filter(|line| !line.is_empty()));
+        sender.send(lines.find(|line| !line.trim().is_empty()))
+    });
+
+    match further_text.recv_timeout(END_OF_INPUT_TIMEOUT) {
+        Ok(Some(line)) => Err(CliFailure::input(format!(
+            "text follows the third empty line, which ends the transaction: {}",
+            line.trim()
+        ))),
+        Ok(None) | Err(_) => Ok(()),
     }
 }
 

@@ -85,7 +85,7 @@ impl Handler {
 
         match state {
             Some(state) if cfg!(unix) => {
-                let guard = self.command.through_stentorctl(guard::GUARD_ARGUMENT)?;
+                let guard = self.command.through_stentorctl(&[guard::GUARD_ARGUMENT])?;
                 let input = state.create_input(&pair.value)?;
                 let status = run_with_input(&guard, variables, &input, &pair.key).await;
                 guard::require_guard_success(&self.command, status)?;

@@ -1,7 +1,7 @@
 //! `watch -i`: reads watches and progress requests from standard input.
 
 use std::ffi::OsString;
-use std::io::BufRead as _;
+use std::io;
 
 use clap::{Args as _, FromArgMatches as _};
 use tokio::sync::mpsc;
@@ -37,10 +37,13 @@ pub(crate) async fn run(session: &Session, env_keys: &[OsString]) -> Result<()> 
                 continue;
             }
         };
-        let text =
-            text.ok_or_else(|| CliFailure::input("error reading watch request line: EOF"))?;
+        let text = text
+            .unwrap_or_else(|| Err(io::Error::other("EOF")))
+            .map_err(|error| {
+                CliFailure::input(format!("error reading watch request line: {error}"))
+            })?;
 
-        match parse_line(&text, env_keys)? {
+        match parse_line(text.trim_end_matches(['\r', '\n']), env_keys)? {
             Ok(InputLine::Progress) => {
                 progress_senders.retain(|sender| !sender.is_closed());
                 // Ignore errors: a watch with a full queue already has pending requests.
@@ -63,19 +66,14 @@ pub(crate) async fn run(session: &Session, env_keys: &[OsString]) -> Result<()> 
     }
 }
 
-/// Sends each complete line. Drops an incomplete line at the end of the input.
-fn read_lines(line_sender: &mpsc::Sender<String>) {
-    let mut input = std::io::stdin().lock();
+/// Sends each complete line, or the error that has ended the input. Drops an incomplete line at its end.
+fn read_lines(line_sender: &mpsc::Sender<io::Result<String>>) {
+    let mut input = crate::input::lines();
     loop {
-        let mut line = Vec::new();
-        if input.read_until(b'\n', &mut line).is_err() || line.pop() != Some(b'\n') {
-            return;
-        }
-
-        if line_sender
-            .blocking_send(String::from_utf8_lossy(&line).into_owned())
-            .is_err()
-        {
+        let line = input.line();
+        let is_error = line.is_err();
+        let is_end = line.as_ref().is_ok_and(|line| !line.ends_with('\n'));
+        if is_end || line_sender.blocking_send(line).is_err() || is_error {
             return;
         }
     }

@@ -14,6 +14,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use stentor_client::{ErrorKind, Position};
+use stentor_conventions::text;
 
 use super::{guard, holders};
 use crate::failure::{CliFailure, Exit, Result, io_text};
@@ -51,7 +52,7 @@ impl StateFile {
         };
 
         let path = self.path.display();
-        let message = match String::from_utf8_lossy(&content).parse::<Position>() {
+        let message = match text::decode_lossy(&content).parse::<Position>() {
             Ok(position) => {
                 // Only now is it certain that `--state` doesn't name some other file by mistake.
                 make_private(&self.path);

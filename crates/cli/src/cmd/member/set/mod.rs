@@ -35,7 +35,7 @@ Examples:
   stentorctl member set a --remove")]
 pub(crate) struct SetArgs {
     /// All voters: a present member by its name or ID, and any member as NAME=PEER_URL, as in --initial-cluster
-    #[arg(value_name = "MEMBER", value_delimiter = ',', required = true)]
+    #[arg(value_name = "MEMBER", required = true)]
     members: Vec<String>,
     /// Remove the members that aren't listed, provided that all listed ones are healthy
     #[arg(long)]
