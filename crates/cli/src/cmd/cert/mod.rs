@@ -11,12 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use clap::builder::StringValueParser;
 use stentor_client::raw::settings::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
 use stentor_conventions::tls::files;
 
 use self::authority::{Authority, Issued, Serial};
 use self::subject::Subject;
 use crate::failure::{CliFailure, Exit, Result, io_text};
+use crate::flags::ListItem;
 use crate::go;
 use crate::moment::date;
 use crate::print::show;
@@ -61,10 +63,10 @@ enum CertCommand {
     /// Create a certificate authority (CA), and optionally its first certificates
     Ca {
         /// Also create certificates for these members; repeat a name to give it several hosts
-        #[arg(long, value_name = "NAME[=HOST],...", value_delimiter = ',')]
+        #[arg(long, value_name = "NAME[=HOST],...", value_delimiter = ',', value_parser = ListItem(StringValueParser::new()))]
         members: Vec<String>,
         /// Also create certificates for these users
-        #[arg(long, value_name = "USER,...", value_delimiter = ',')]
+        #[arg(long, value_name = "USER,...", value_delimiter = ',', value_parser = ListItem(StringValueParser::new()))]
         clients: Vec<String>,
         /// Replace an existing CA. Its key is lost, and the new CA doesn't accept its certificates
         #[arg(long)]
@@ -75,7 +77,7 @@ enum CertCommand {
         /// Name of the member, and of its directory
         name: String,
         /// All host names and IP addresses at which it is reached; localhost is always included [default: NAME]
-        #[arg(value_name = "HOST", value_delimiter = ',')]
+        #[arg(value_name = "HOST", value_delimiter = ',', value_parser = ListItem(StringValueParser::new()))]
         hosts: Vec<String>,
         /// Replace an existing certificate and key
         #[arg(long)]
