@@ -190,7 +190,7 @@ formats!(KV:
     "get '' --prefix --sort-by VERSION --order DESCEND", "get '' --prefix --sort-by CREATE",
     "get '' --prefix --sort-by VALUE --order ASCEND", "get a --consistency s", "get a --limit=-1",
     "put d e --ignore-lease=false", "put a --ignore-value", "put a x --ignore-lease", "del nokey", "del b --prev-kv",
-    "del a --prefix --prev-kv=true", "put -- -dash -value", "get -- -dash", "put unicode é\u{301}\u{200b}\u{7}\"\\",
+    "del a --prefix --prev-kv=true", "put unicode é\u{301}\u{200b}\u{7}\"\\",
     "get unicode",
 );
 
@@ -202,6 +202,8 @@ fn key_output_matches_etcdctl() {
         step("put a 1"),
         with_input("put fromstdin", "two\nlines\n"),
         step("get fromstdin -w json"),
+        step("put -- -dash -value"),
+        step("get -- -dash"),
         step("get a --print-value-only"),
         step("get a --keys-only --print-value-only"),
         since(35, "get a --count-only -w fields"),
