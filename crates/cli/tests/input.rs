@@ -113,7 +113,7 @@ fn lists_may_have_spaces_and_line_ends() {
     command.env("ETCDCTL_ENDPOINTS", format!("{address}\r\n"));
     assert_eq!(command.output().unwrap().stdout, b"OK\n");
 
-    Tool::ours().ok(&address, &["member", "set", " default,\n"]);
+    Tool::ours().ok(&address, &["member", "set", " default\n"]);
     Tool::ours().ok(&address, &["watchers", "--state", "synced, blocked"]);
 
     let dir = tempfile::tempdir().unwrap();

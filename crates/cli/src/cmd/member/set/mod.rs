@@ -8,6 +8,7 @@ mod plan;
 
 use std::time::Duration;
 
+use clap::builder::StringValueParser;
 use stentor_client::raw::{self, Client, Error};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use self::plan::{Difference, MemberStep, Removals, WantedMember, describe};
 use crate::failure::{self, CliFailure, Result};
+use crate::flags::ListItem;
 use crate::print::{OutputFormat, show};
 use crate::session::Session;
 
@@ -35,7 +37,8 @@ Examples:
   stentorctl member set a --remove")]
 pub(crate) struct SetArgs {
     /// All voters: a present member by its name or ID, and any member as NAME=PEER_URL, as in --initial-cluster
-    #[arg(value_name = "MEMBER", required = true)]
+    #[arg(value_name = "MEMBER", value_delimiter = ',', required = true,
+        value_parser = ListItem(StringValueParser::new()))]
     members: Vec<String>,
     /// Remove the members that aren't listed, provided that all listed ones are healthy
     #[arg(long)]

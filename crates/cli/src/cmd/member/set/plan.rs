@@ -18,13 +18,10 @@ pub(super) struct WantedMember {
 /// Parses entries of the form `NAME` or `NAME=URL`. As in `--initial-cluster`, a repeated name has several URLs.
 pub(super) fn parse(entries: &[String]) -> Result<Vec<WantedMember>> {
     let mut wanted: Vec<WantedMember> = Vec::new();
-    for entry in entries
-        .iter()
-        .flat_map(|entry| stentor_conventions::text::list(entry))
-    {
+    for entry in entries {
         let (name, urls) = match entry.split_once('=') {
             Some((name, url)) => (name, parse_peer_urls(url)?),
-            None => (entry, Vec::new()),
+            None => (entry.as_str(), Vec::new()),
         };
         if name.is_empty() {
             return Err(CliFailure::args(format!(
@@ -44,10 +41,6 @@ pub(super) fn parse(entries: &[String]) -> Result<Vec<WantedMember>> {
                 peer_urls: BTreeSet::from_iter(urls),
             }),
         }
-    }
-
-    if wanted.is_empty() {
-        return Err(CliFailure::args("the list of members is empty"));
     }
     Ok(wanted)
 }
