@@ -147,7 +147,8 @@ fn constant_part(output: &str) -> &str {
         .unwrap_or(output.len())]
 }
 
-fn run_authentication_guide(mut server: Server) {
+/// `passwd` is the form of the command `user passwd` that this server needs.
+fn run_authentication_guide(mut server: Server, passwd: &str) {
     run(CERTIFICATES, "", &server);
 
     let mut known = HashMap::new();
@@ -165,7 +166,8 @@ fn run_authentication_guide(mut server: Server) {
             continue;
         }
 
-        let shown = run(&command, &passwords(&command, &mut known), &server);
+        let input = passwords(&command, &mut known);
+        let shown = run(&command.replace("user passwd", passwd), &input, &server);
         if command.starts_with("stentorctl") {
             assert_eq!(constant_part(&shown), constant_part(&output), "{command}");
             compared += 1;
@@ -178,13 +180,13 @@ fn run_authentication_guide(mut server: Server) {
 #[test]
 fn the_authentication_guide_works_with_etcd() {
     if let Some(server) = etcd_or_skip(&[]) {
-        run_authentication_guide(server);
+        run_authentication_guide(server, "user passwd --keep-streams");
     }
 }
 
 #[test]
 fn the_authentication_guide_works_with_stentor() {
-    run_authentication_guide(stentor(&[]));
+    run_authentication_guide(stentor(&[]), "user passwd");
 }
 
 #[test]
