@@ -13,16 +13,21 @@ use crate::json::schema::{Field, MessageSchema, fold};
 const HARMLESS: [&str; 2] = ["prev_kv", "physical"];
 
 /// Folded names that other APIs use, with the field that they stand for here.
-const SYNONYMS: [(&str, &str); 8] = [
+const SYNONYMS: [(&str, &str); 10] = [
     ("ttl", "lease"),
     ("prefix", "range_end"),
     ("recursive", "range_end"),
     ("endkey", "range_end"),
     ("op", "result"),
     ("operator", "result"),
+    ("type", "target"),
+    ("field", "target"),
     ("permission", "permType"),
     ("leaseid", "ID"),
 ];
+
+/// Folded names of the conditions that a write could have in etcd's API v2. Even `false` and 0 are conditions there.
+const GUARDS_OF_V2: [&str; 3] = ["prevexist", "prevvalue", "previndex"];
 
 /// Messages that rarely make sense without one of these fields. If all are missing, an unknown field has taken their place.
 const ESSENTIAL: [(&str, &[&str]); 7] = [
@@ -79,6 +84,10 @@ pub(super) enum Mistake {
          \"failure\" of a transaction"
     )]
     Misplaced { name: String },
+    #[error(
+        "unknown field {name:?} is a condition of the API v2: use a transaction with \"compare\""
+    )]
+    GuardOfV2 { name: String },
 }
 
 /// Collects the unknown fields of one object. Its size doesn't grow with their number.
@@ -88,6 +97,8 @@ pub(super) struct UnknownFields {
     first: Option<String>,
     /// The first unknown field that names a key.
     with_key: Option<String>,
+    /// The first unknown field that is one of [`GUARDS_OF_V2`].
+    guard: Option<String>,
     /// The index of each known field that an unknown one resembles, with the name of the latter.
     lookalikes: Vec<(usize, String)>,
 }
@@ -98,11 +109,17 @@ impl UnknownFields {
             message,
             first: None,
             with_key: None,
+            guard: None,
             lookalikes: Vec::new(),
         }
     }
 
     pub(super) fn add(&mut self, name: &str, content: Content) {
+        let folded = fold(name);
+        if GUARDS_OF_V2.contains(&folded.as_str()) {
+            self.guard.get_or_insert_with(|| name.to_owned());
+        }
+
         // Under its right name, an empty value would have no effect either.
         if content == Content::Empty {
             return;
@@ -113,7 +130,6 @@ impl UnknownFields {
             self.with_key.get_or_insert_with(|| name.to_owned());
         }
 
-        let folded = fold(name);
         for (index, field) in self.message.fields.iter().enumerate() {
             let is_noted = self.lookalikes.iter().any(|(noted, _)| *noted == index);
             if !is_noted && resembles(&folded, field) {
@@ -124,6 +140,9 @@ impl UnknownFields {
 
     /// Checks the complete object. `given` is the bit set of the known fields that it has.
     pub(super) fn check(self, given: u64) -> Result<(), Mistake> {
+        if let Some(name) = self.guard {
+            return Err(Mistake::GuardOfV2 { name });
+        }
         let Some(first) = self.first else {
             return Ok(());
         };

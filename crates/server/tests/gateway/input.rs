@@ -34,6 +34,21 @@ async fn a_change_is_refused_if_a_name_in_it_would_be_lost() {
         ("kv/txn", guarded("if"), "has a comparison"),
         (
             "kv/txn",
+            comparing(r#""type":"VALUE","value":"eA==""#),
+            r#"mean \"target\""#,
+        ),
+        (
+            "kv/put",
+            r#"{"key":"aw==","value":"eA==","prevExist":false}"#.into(),
+            "API v2",
+        ),
+        (
+            "kv/deleterange",
+            r#"{"key":"aw==","prev_value":"eA=="}"#.into(),
+            "API v2",
+        ),
+        (
+            "kv/txn",
             format!(r#"{{"sucess":{PUT}}}"#),
             r#"mean \"success\""#,
         ),
