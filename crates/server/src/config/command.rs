@@ -368,15 +368,22 @@ impl ProgramInput<'_> {
     }
 
     /// Returns the warning for a flag of etcd beside a configuration file, or an error if ignoring the flag would make
-    /// the command change another directory than the operator has named.
+    /// the command change another directory than the operator has named, or drop protection that was meant for Stentor.
     fn ignored_flag_warning(&self, flag: Flag) -> Result<String, ConfigError> {
         let variable = args::variable(flag, args::STENTOR);
         let changes_directory = matches!(
             self.subcommand,
             ServerSubcommand::Init | ServerSubcommand::Salvage { .. }
         );
+        let names_directory = [flags::DATA_DIR.name, flags::WAL_DIR.name].contains(&flag.name);
 
-        if changes_directory && [flags::DATA_DIR.name, flags::WAL_DIR.name].contains(&flag.name) {
+        // etcd refuses a command line with one of Stentor's own flags, so the others on it are no mere leftovers.
+        let is_for_stentor = self.flag_values.given_flags().any(|given| given.is_own());
+        let protects = [flags::SECURITY_SECTION, flags::AUTHENTICATION_SECTION]
+            .iter()
+            .any(|section| section.flags.contains(&flag));
+
+        if (changes_directory && names_directory) || (is_for_stentor && protects) {
             return Err(usage!(
                 "--{flag} can't be combined with a configuration file: set it there, or use {variable}"
             ));

@@ -140,7 +140,7 @@ pub(crate) fn text() -> String {
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag has an environment variable STENTOR_NAME, and etcd's flags also ETCD_NAME.\n\
          Flags take precedence over STENTOR_ variables, and these over ETCD_ variables. With --config-file,\n\
-         only the file and STENTOR_ variables are used. Sizes and times take units: 8GB, 8GiB, 100ms, 7d.\n\n\
+         etcd's flags and ETCD_ variables are ignored. Sizes and times take units: 8GB, 8GiB, 100ms, 7d.\n\n\
          Flags of etcd that have no effect or aren't supported are listed only in docs/reference/flags.md.\n\
          --check-config tells you if you use any of them.\n\n  \
          --check-config\n      Check the settings and the files that they name, without starting\n  \

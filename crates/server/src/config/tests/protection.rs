@@ -36,6 +36,21 @@ fn own_flags_apply_beside_a_configuration_file() {
 }
 
 #[test]
+fn protection_is_ignored_beside_a_configuration_file_only_where_etcd_does_so() {
+    for flag in [
+        "--client-crl-file=a",
+        "--peer-cert-allowed-cn=a",
+        "--auth-token-ttl=1",
+    ] {
+        let (_, warnings) = run_file("name: a", &[flag], &[]).unwrap();
+        assert!(warnings[0].contains("is ignored"), "{warnings:?}");
+
+        let with_own_flag = run_file("name: a", &[flag, "--audit-log=a"], &[]);
+        assert_refused(with_own_flag, "can't be combined with a configuration file");
+    }
+}
+
+#[test]
 fn a_relay_uses_all_flags_beside_a_configuration_file() {
     let flags = ["relay", "--auto-tls"];
     let (config, _) = run_file("source: a:1", &flags, &[]).unwrap();

@@ -20,8 +20,9 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
   `ETCD_` variables.
 - `--config-file` names a YAML file with the names of the flags as keys, or in etcd's schema. `STENTOR_` variables and
   Stentor's own flags override the file. etcd's flags and `ETCD_` variables are ignored, as in etcd, but a relay uses all flags.
+  If the command line has one of Stentor's own flags, etcd's flags for security and authentication are refused there instead.
 - An unknown `STENTOR_` variable is an error if it resembles a setting, or has a word such as `CERT`, `TLS` or `PASSWORD` in its name.
-  The variables that Kubernetes sets for a Service are ignored.
+  The variables that Kubernetes sets for a Service are ignored. `ETCD_CERT_DIR` only gets a warning, since scripts around etcd use that name.
 - A size is a number of bytes, or has a unit: `kB`, `MB`, `GB` and `TB` are powers of 1,000, and `KiB`, `MiB`, `GiB` and `TiB` of 1,024.
 - A duration has the units `ns`, `us`, `ms`, `s`, `m`, `h`, `d` (24 hours) and `w`, as in `1m30s` or `7d`.
 - Flags marked **not supported** prevent the server from starting, unless they are empty or have their default.
