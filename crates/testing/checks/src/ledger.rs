@@ -370,7 +370,7 @@ impl Seen {
         let next = self.next();
 
         ensure!(
-            log.may_have_compacted_at(at),
+            log.may_begin_at(at),
             "cancelled by a compaction at {at} that never happened"
         );
         ensure!(

@@ -91,6 +91,8 @@ pub struct Log {
     pub compactions: BTreeSet<i64>,
     /// Revisions at which clients have requested a compaction, with any result.
     pub requested_compactions: BTreeSet<i64>,
+    /// Whether a compaction loses the deletes of its own revision, as on old etcds.
+    pub loses_compacted_deletes: bool,
     /// The newest revision.
     pub revision: i64,
     /// The last revision before the first change. Earlier writes are ignored.
@@ -121,6 +123,7 @@ impl Log {
             published_at: Vec::new(),
             compactions: BTreeSet::new(),
             requested_compactions: BTreeSet::new(),
+            loses_compacted_deletes: false,
             revision: base,
             base,
             begins: Vec::new(),
@@ -162,6 +165,12 @@ impl Log {
     pub fn may_have_compacted_at(&self, revision: i64) -> bool {
         self.compactions.contains(&revision)
             || self.requested_compactions.contains(&revision) && revision < self.compacted()
+    }
+
+    /// Returns whether a compaction may have made this the first revision whose changes are all kept.
+    pub fn may_begin_at(&self, revision: i64) -> bool {
+        self.may_have_compacted_at(revision)
+            || self.loses_compacted_deletes && self.may_have_compacted_at(revision - 1)
     }
 
     /// The changes of a revision.

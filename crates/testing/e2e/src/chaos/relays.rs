@@ -31,6 +31,9 @@ const REVISIONS_BETWEEN_FAULTS: i64 = 100;
 /// Older versions of etcd 3.5 can lose acknowledged writes after SIGKILL, so they are stopped with SIGTERM.
 const SURVIVES_KILLS: (u16, u16, u16) = (3, 5, 5);
 
+/// Older versions of etcd 3.5 lose the deletes of the compacted revision, so a relay's history begins after it.
+const KEEPS_COMPACTED_DELETES: (u16, u16, u16) = (3, 5, 18);
+
 #[derive(Clone, Copy, Debug)]
 enum RelayFault {
     KillRelay(usize),
@@ -124,10 +127,12 @@ impl RelayChaosRun {
             .map(|relay| Client::lazy(&relay.server.endpoint()))
             .collect::<Result<Vec<_>>>()?;
 
+        let mut log = Log::new();
+        log.loses_compacted_deletes = self.version.is_etcd_before(KEEPS_COMPACTED_DELETES);
         let mut load = load::start_with(
             &clients,
             &members,
-            Log::new(),
+            log,
             LoadSettings::default(),
             self.random.next(),
         );

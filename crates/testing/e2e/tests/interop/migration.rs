@@ -52,7 +52,9 @@ fn lease(ctl: &CtlRunner, id: &str) -> Result<(Value, Value, Value)> {
 }
 
 fn content(ctl: &CtlRunner, compacted: i64, newest: i64) -> Result<MigratedContent> {
-    let mut watch = ctl.start(&["watch", "", "--prefix", &format!("--rev={compacted}")]);
+    // An old etcd has lost the deletes of the compacted revision, so a watch can't start there.
+    let start = format!("--rev={}", compacted + 1);
+    let mut watch = ctl.start(&["watch", "", "--prefix", &start]);
     let mut events = Vec::new();
     while events.last().is_none_or(|line| line != LAST) {
         events.push(watch.line());
