@@ -83,6 +83,7 @@ func (f *follower) insist(ctx context.Context, call func(context.Context) error)
 // read reads from the follower's cluster. Unlike the client's Get, it fails as
 // soon as no endpoint is connected, and says why.
 func (f *follower) read(ctx context.Context, request *pb.RangeRequest) (response *pb.RangeResponse, err error) {
+	askForEpoch(request)
 	kv := pb.NewKVClient(f.client.ActiveConnection())
 	err = f.insist(ctx, func(ctx context.Context) (err error) {
 		if response, err = kv.Range(ctx, request, anySize); err != nil {

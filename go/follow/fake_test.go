@@ -53,6 +53,13 @@ type cluster struct {
 	history   []*mvccpb.Event
 	revision  int64
 	compacted int64
+	// A cluster has no epochs until beginEpoch is called.
+	epochs []fakeEpoch
+	skips  []fakeSkip
+	// hidesEpochs is like a proxy that drops them.
+	hidesEpochs bool
+	// hasNoGaps makes Stentor cancel a watcher after a compaction, as etcd does.
+	hasNoGaps bool
 
 	// onRange and onSend run before a response is made or sent, and may fail.
 	onRange func(*pb.RangeRequest) error
@@ -63,8 +70,15 @@ type cluster struct {
 	// breaks counts the calls of breakStreams.
 	breaks int
 
-	logins, streams, watchers, scans int
+	logins, streams, watchers, scans, epochCalls int
 }
+
+type fakeEpoch struct {
+	id    uint64
+	after int64
+}
+
+type fakeSkip struct{ after, to int64 }
 
 func newCluster(id uint64, version string, writes ...string) *cluster {
 	c := &cluster{id: id, version: version, revision: 1, changed: make(chan struct{})}
@@ -114,6 +128,42 @@ func (c *cluster) breakStreams() {
 	c.edit(func() { c.breaks++ })
 }
 
+// beginEpoch is what an election or a start does.
+func (c *cluster) beginEpoch(id uint64) {
+	c.edit(func() { c.epochs = append(c.epochs, fakeEpoch{id, c.revision}) })
+}
+
+// rollBack restarts the cluster in a new epoch, from a snapshot that was taken
+// right after the write of a revision.
+func (c *cluster) rollBack(revision int64, epoch uint64) {
+	c.edit(func() {
+		c.history = slices.DeleteFunc(c.history, func(e *mvccpb.Event) bool { return e.Kv.ModRevision > revision })
+		c.epochs = slices.DeleteFunc(c.epochs, func(e fakeEpoch) bool { return e.after >= revision })
+		c.epochs = append(c.epochs, fakeEpoch{epoch, revision})
+		c.revision, c.compacted = revision, min(c.compacted, revision)
+		c.breaks++
+	})
+}
+
+// skipTo makes the revision jump without an event.
+func (c *cluster) skipTo(revision int64) {
+	c.edit(func() { c.skips, c.revision = append(c.skips, fakeSkip{c.revision, revision}), revision })
+}
+
+func (c *cluster) isSkipped(revision int64) bool {
+	return slices.ContainsFunc(c.skips, func(s fakeSkip) bool { return s.after < revision && revision < s.to })
+}
+
+// epochAt returns the id of the epoch in which a revision was created.
+func (c *cluster) epochAt(revision int64) (id uint64) {
+	for _, epoch := range c.epochs {
+		if id == 0 || epoch.after < revision {
+			id = epoch.id
+		}
+	}
+	return id
+}
+
 // events returns the events of a range after one revision and up to another.
 func (c *cluster) events(keys keyRange, after, until int64) (events []*mvccpb.Event) {
 	for _, event := range c.history {
@@ -161,7 +211,7 @@ func connect(t *testing.T, clusters ...*cluster) (*clientv3.Client, []*member) {
 	listeners := map[string]*bufconn.Listener{}
 	for i, c := range clusters {
 		m := &member{cluster: c, memberID: uint64(i + 1)}
-		server := grpc.NewServer(grpc.UnknownServiceHandler(m.origin))
+		server := grpc.NewServer(grpc.UnknownServiceHandler(m.introspect))
 		pb.RegisterKVServer(server, m)
 		pb.RegisterWatchServer(server, m)
 		pb.RegisterAuthServer(server, m)
@@ -192,6 +242,22 @@ func connect(t *testing.T, clusters ...*cluster) (*clientv3.Client, []*member) {
 
 func (m *member) header(revision int64) *pb.ResponseHeader {
 	return &pb.ResponseHeader{ClusterId: m.id, MemberId: m.memberID, Revision: revision}
+}
+
+func (m *member) headerWithEpoch(revision int64, wantsEpoch bool) *pb.ResponseHeader {
+	header := m.header(revision)
+	if epoch := m.epochAt(revision); wantsEpoch && epoch != 0 && !m.hidesEpochs {
+		setUnknown(header, fixedField(1000, epoch))
+	}
+	return header
+}
+
+func fixedField(field protowire.Number, value uint64) []byte {
+	return protowire.AppendFixed64(protowire.AppendTag(nil, field, protowire.Fixed64Type), value)
+}
+
+func messageField(field protowire.Number, fields ...[]byte) []byte {
+	return protowire.AppendBytes(protowire.AppendTag(nil, field, protowire.BytesType), slices.Concat(fields...))
 }
 
 // admit applies the member's faults to a call.
@@ -233,9 +299,14 @@ func (m *member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	return &pb.StatusResponse{Header: m.header(0), Version: m.version}, m.admit(ctx)
 }
 
-// origin has the numbers of Stentor's introspection.proto.
-func (m *member) origin(_ any, call grpc.ServerStream) error {
-	if method, _ := grpc.Method(call.Context()); m.version != stentor || !strings.HasSuffix(method, "/Origin") {
+// introspect serves Stentor's introspection.proto, and has its numbers.
+func (m *member) introspect(_ any, call grpc.ServerStream) error {
+	method, _ := grpc.Method(call.Context())
+	answer := map[string]func(*emptypb.Empty) []byte{
+		"/stentor.introspection.v1.Introspection/Origin": m.origin,
+		"/stentor.introspection.v1.Introspection/Epochs": m.listEpochs,
+	}[method]
+	if m.version != stentor || answer == nil {
 		return status.Error(codes.Unimplemented, "unknown service")
 	}
 	request, response := new(emptypb.Empty), new(emptypb.Empty)
@@ -243,13 +314,31 @@ func (m *member) origin(_ any, call grpc.ServerStream) error {
 		return err
 	}
 
-	if unknownNumber(request, 1) == m.id {
-		fields := protowire.AppendFixed64(protowire.AppendTag(nil, 1, protowire.Fixed64Type), m.id)
-		fields = protowire.AppendFixed64(protowire.AppendTag(fields, 2, protowire.Fixed64Type), m.predecessor.cluster)
-		fields = protowire.AppendVarint(protowire.AppendTag(fields, 3, protowire.VarintType), uint64(m.predecessor.revision))
-		setUnknown(response, fields)
-	}
+	m.mu.Lock()
+	setUnknown(response, answer(request))
+	m.mu.Unlock()
 	return call.SendMsg(response)
+}
+
+func (m *member) origin(request *emptypb.Empty) []byte {
+	if unknownNumber(request, 1) != m.id {
+		return nil
+	}
+	return slices.Concat(fixedField(1, m.id), fixedField(2, m.predecessor.cluster), varintField(3, uint64(m.predecessor.revision)))
+}
+
+func (m *member) listEpochs(request *emptypb.Empty) []byte {
+	m.epochCalls++
+	fields := messageField(1, varintField(1, m.id), varintField(2, m.memberID), varintField(3, uint64(m.revision)))
+	for i, epoch := range m.epochs {
+		if i+1 == len(m.epochs) || m.epochs[i+1].after >= int64(unknownNumber(request, 1)) {
+			fields = append(fields, messageField(2, fixedField(1, epoch.id), varintField(2, uint64(epoch.after)))...)
+		}
+	}
+	for _, skip := range m.skips {
+		fields = append(fields, messageField(3, varintField(1, uint64(skip.after)), varintField(2, uint64(skip.to)))...)
+	}
+	return fields
 }
 
 func (m *member) Range(ctx context.Context, request *pb.RangeRequest) (*pb.RangeResponse, error) {
@@ -275,14 +364,14 @@ func (m *member) Range(ctx context.Context, request *pb.RangeRequest) (*pb.Range
 		at = m.revision
 	case at > m.revision:
 		return nil, rpctypes.ErrGRPCFutureRev
-	case at < m.compacted:
+	case at < m.compacted, m.isSkipped(at):
 		return nil, rpctypes.ErrGRPCCompacted
 	}
 	if request.MinModRevision != 0 && request.MaxModRevision == 0 {
 		m.scans++
 	}
 
-	response := &pb.RangeResponse{Header: m.header(m.revision)}
+	response := &pb.RangeResponse{Header: m.headerWithEpoch(m.revision, unknownNumber(request, 1000) == 1)}
 	for _, event := range lastOfEachKey(m.events(keyRange{string(request.Key), string(request.RangeEnd)}, 0, at)) {
 		if event.Type == mvccpb.DELETE {
 			continue
@@ -315,6 +404,11 @@ type fakeStream struct {
 	active        map[int64]*fakeWatcher
 	held          []*pb.WatchResponse
 	wantsProgress bool
+	wantsEpochs   bool
+}
+
+func (s *fakeStream) header(revision int64) *pb.ResponseHeader {
+	return s.headerWithEpoch(revision, s.wantsEpochs)
 }
 
 func (m *member) Watch(call pb.Watch_WatchServer) error {
@@ -327,6 +421,7 @@ func (m *member) Watch(call pb.Watch_WatchServer) error {
 	}
 
 	s := &fakeStream{member: m, active: map[int64]*fakeWatcher{}}
+	s.wantsEpochs = slices.Contains(metadata.ValueFromIncomingContext(ctx, "stentor-with-epoch"), "true")
 	var breaks int
 	m.edit(func() { m.streams, breaks = m.streams+1, m.breaks })
 	defer m.edit(func() { m.watchers -= len(s.active) })
@@ -443,13 +538,14 @@ func (s *fakeStream) due() (responses []*pb.WatchResponse) {
 			return response
 		}
 
-		if end := s.compacted - 1; w.reached < end {
-			if !w.wantsNetChanges {
-				response := add(0, 0)
-				response.Canceled, response.CompactRevision = true, s.compacted
-				s.remove(id)
-				continue
-			}
+		end := s.compacted - 1
+		if s.isSkipped(w.reached) || w.reached < end && (!w.wantsNetChanges || s.hasNoGaps) {
+			response := add(0, 0)
+			response.Canceled, response.CompactRevision = true, max(s.compacted, w.start)
+			s.remove(id)
+			continue
+		}
+		if w.reached < end {
 			add(w.reached, 1)
 			for _, event := range lastOfEachKey(s.events(w.keys, w.reached, end)) {
 				add(w.reached, 2, event)

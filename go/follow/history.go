@@ -3,6 +3,7 @@ package follow
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -14,8 +15,10 @@ var errOtherHistory = errors.New("the store has gone back in time")
 // checkHistory fails if the store's history evidently differs from what the
 // program has received. Otherwise it returns the store's present revision.
 //
-// Ids and revisions can't show this: a data directory that was rolled back keeps
-// its cluster's id, and its revision may have passed the position again.
+// A data directory that was rolled back keeps its cluster's id, and its revision
+// may have passed the position again. Epochs show that. But etcd has none, and a
+// machine that was rolled back with its memory continues its epoch, so the
+// contents are compared too.
 func (f *follower) checkHistory(ctx context.Context, isStentor bool) (present int64, err error) {
 	last := f.position.last
 	key := last.key
@@ -23,13 +26,21 @@ func (f *follower) checkHistory(ctx context.Context, isStentor bool) (present in
 		key = []byte(f.position.keys.start)
 	}
 
-	now, present, err := f.readKey(ctx, key, 0)
-	switch {
-	case err != nil:
+	now, header, err := f.readKey(ctx, key, 0)
+	if err != nil {
 		return 0, err
-	case present < f.position.seen():
+	}
+	if present = header.GetRevision(); present < f.position.seen() {
 		return 0, errOtherHistory
-	case last.effect == unknown:
+	}
+
+	if err := f.checkEpoch(ctx, f.position.revision, f.position.epoch, header); err != nil {
+		return 0, err
+	}
+	if f.position.epoch == 0 && f.position.revision != 0 {
+		f.position.epoch = epochOf(header)
+	}
+	if last.effect == unknown {
 		return present, nil
 	}
 
@@ -38,6 +49,28 @@ func (f *follower) checkHistory(ctx context.Context, isStentor bool) (present in
 		return 0, err
 	}
 	return present, f.checkQuiet(ctx, newestPair, isStentor)
+}
+
+// checkEpoch fails if a revision that was seen in an epoch is no part of the
+// history of the store that has sent a header. An unknown epoch proves nothing.
+func (f *follower) checkEpoch(ctx context.Context, revision int64, epoch uint64, header *pb.ResponseHeader) error {
+	if present := epochOf(header); epoch == 0 || present == 0 || present == epoch {
+		return nil
+	}
+
+	var end int64
+	err := f.insist(ctx, func(ctx context.Context) error {
+		ends, header, err := askEpochs(ctx, f.client.ActiveConnection(), revision)
+		if err != nil {
+			return err
+		}
+		end = ends[epoch]
+		return f.checkCluster(header)
+	})
+	if err != nil {
+		return fmt.Errorf("read the store's epochs: %w", err)
+	}
+	return requireHistory(revision <= end)
 }
 
 // findLastChange fails if the store evidently lacks the last change, whose key has
@@ -81,15 +114,15 @@ func requireHistory(fits bool) error {
 
 // readKey reads a key at a revision, or at the present if that is 0. The pair is
 // nil if the key is missing.
-func (f *follower) readKey(ctx context.Context, key []byte, revision int64) (kv *mvccpb.KeyValue, present int64, err error) {
+func (f *follower) readKey(ctx context.Context, key []byte, revision int64) (kv *mvccpb.KeyValue, header *pb.ResponseHeader, err error) {
 	response, err := f.read(ctx, &pb.RangeRequest{Key: key, Revision: revision})
 	if err != nil {
-		return nil, 0, err
+		return nil, nil, err
 	}
 	if len(response.Kvs) > 0 {
 		kv = response.Kvs[0]
 	}
-	return kv, response.Header.GetRevision(), nil
+	return kv, response.Header, nil
 }
 
 // isUnchangedUntil reports whether the range has the same pairs at a revision as
@@ -130,7 +163,7 @@ func (f *follower) moveTo(ctx context.Context, cluster uint64) bool {
 
 	// All etcds with default settings have the same id, so the history must fit too.
 	position, vanished := f.position, f.vanished
-	f.position.cluster, f.position.origin = cluster, cluster
+	f.position.cluster, f.position.origin, f.position.epoch = cluster, cluster, 0
 	if _, err := f.checkHistory(ctx, true); err != nil {
 		f.position, f.vanished = position, vanished
 		return false

@@ -22,8 +22,9 @@ const (
 // it needs no unbroken connection.
 type listing struct {
 	cause error
-	// revision is that of the first page.
+	// revision and epoch are those of the first page.
 	revision int64
+	epoch    uint64
 	pairs    []*mvccpb.KeyValue
 	pageKeys int64
 }
@@ -50,7 +51,7 @@ func (f *follower) list(ctx context.Context) error {
 		}
 	}
 
-	f.position.finishList(list.revision)
+	f.position.finishList(list.revision, list.epoch)
 	return f.emitSynced(ctx)
 }
 
@@ -76,7 +77,11 @@ func (f *follower) readPage(ctx context.Context) (more bool, err error) {
 		return false, err
 	}
 
-	list.revision = cmp.Or(list.revision, page.Header.GetRevision())
+	if list.revision == 0 {
+		list.revision, list.epoch = page.Header.GetRevision(), epochOf(page.Header)
+	} else if err := f.checkEpoch(ctx, list.revision, list.epoch, page.Header); err != nil {
+		return false, err
+	}
 	list.pairs = append(list.pairs, page.Kvs...)
 	// The next page may be as slow as this one, so the time limit stays.
 	f.trouble.failures, f.trouble.refusedSince = 0, time.Time{}

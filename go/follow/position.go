@@ -20,11 +20,14 @@ const maxKeyBytes = 1024
 // A position says how far a program has come. Its text is that of Stentor's
 // other clients:
 //
-//	REVISION.CLUSTER.ORIGIN.RANGE[.reset][.KEY.REVISION.EFFECT].CHECKSUM
+//	REVISION[~EPOCH].CLUSTER.ORIGIN.RANGE[.reset][.KEY.REVISION.EFFECT].CHECKSUM
 type position struct {
 	// revision is the revision up to which no change is missing. It is 0 until
 	// the keys have been listed.
 	revision int64
+	// epoch is the id of the epoch of the revision, or of a later one of the same
+	// history. It is 0 if that is unknown, as on etcd.
+	epoch uint64
 	// cluster is 0 until a cluster has responded.
 	cluster uint64
 	// origin is only kept for the other clients, which follow restores.
@@ -107,8 +110,8 @@ func (p *position) record(effect effect, kv *mvccpb.KeyValue) {
 }
 
 // finishList records that the pairs so far are all that the range has at a revision.
-func (p *position) finishList(revision int64) {
-	p.revision = revision
+func (p *position) finishList(revision int64, epoch uint64) {
+	p.revision, p.epoch = revision, epoch
 	if p.last.effect == unknown {
 		// The range is empty, so any pair that it has at the position belongs to
 		// another history.
@@ -129,7 +132,11 @@ func (p *position) text() string {
 		return "" // The update was made by a test of the program.
 	}
 
-	text := fmt.Sprintf("%d.%x.%x.%x", p.revision, p.cluster, p.origin, p.keys.digest())
+	text := strconv.FormatInt(p.revision, 10)
+	if p.epoch != 0 {
+		text += fmt.Sprintf("~%x", p.epoch)
+	}
+	text += fmt.Sprintf(".%x.%x.%x", p.cluster, p.origin, p.keys.digest())
 	if p.revision == 0 {
 		text += ".reset"
 	}
@@ -180,13 +187,17 @@ func parsePosition(text string, keys keyRange) (position, error) {
 
 	p := position{keys: keys}
 	var rangeDigest uint64
-	_, err := fmt.Sscanf(strings.Join(fields[:4], "."), "%d.%x.%x.%x", &p.revision, &p.cluster, &p.origin, &rangeDigest)
+	if !strings.Contains(fields[0], "~") {
+		fields[0] += "~0"
+	}
+	_, err := fmt.Sscanf(strings.Join(fields[:4], "."), "%d~%x.%x.%x.%x",
+		&p.revision, &p.epoch, &p.cluster, &p.origin, &rangeDigest)
 	switch rest := fields[4:]; {
 	case err != nil, len(rest) == 0:
 	case len(rest) == 3:
 		p.last, err = parseChange(rest[0], rest[1], rest[2])
 	case rest[0] == "reset", strings.HasPrefix(rest[0], "listed"):
-		p.revision = 0
+		p.revision, p.epoch = 0, 0
 	default:
 		err = errNewerFormat
 	}

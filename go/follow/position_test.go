@@ -2,6 +2,7 @@ package follow
 
 import (
 	"errors"
+	"math"
 	"strings"
 	"testing"
 
@@ -54,6 +55,13 @@ func TestFormsOfPositions(t *testing.T) {
 		"7.ab.12.0.listed1-L2I.L2E.5.ef":    {0, nil},
 		"7.ab.12.0.L3Rhc2svMTcvYQ.5.absent": {7, nil},
 		"7.ab.12.0.L3Rhc2svMTcvYQ.05.ef":    {7, nil},
+		"7~1f.ab.12.0":                      {7, nil},
+		"7~0.ab.12.0":                       {7, nil},
+		"7~1f.ab.12.0.listed0-L2I":          {0, nil},
+		"7~.ab.12.0":                        {0, errNewerFormat},
+		"~1f.ab.12.0":                       {0, errNewerFormat},
+		"7~1f~2.ab.12.0":                    {0, errNewerFormat},
+		"7~10000000000000000.ab.12.0":       {0, errNewerFormat},
 		"7.ab.12.cd":                        {0, errOtherRange},
 		"7.ab.12.0.L2E.5.deleted":           {0, errOtherRange},
 		"7.ab.12":                           {0, errNewerFormat},
@@ -63,6 +71,17 @@ func TestFormsOfPositions(t *testing.T) {
 		p, err := parsePosition(fields+"."+checksum(fields), tasks)
 		if p.revision != want.revision || !errors.Is(err, want.err) {
 			t.Errorf("%s has the revision %d and the error %v", fields, p.revision, err)
+		}
+	}
+}
+
+func TestPositionHasItsEpochAfterItsRevision(t *testing.T) {
+	rest := ".ab.12.3c8516a2706c8968.L3Rhc2svMTcvYQ.05.ef"
+	for first, epoch := range map[string]uint64{"7": 0, "7~1f": 0x1f, "7~ffffffffffffffff": math.MaxUint64} {
+		text := first + rest + "." + checksum(first+rest)
+		p, err := parsePosition(text, tasks)
+		if err != nil || p.revision != 7 || p.epoch != epoch || p.text() != text {
+			t.Errorf("%s has become %s, with the epoch %x and the error %v", text, p.text(), p.epoch, err)
 		}
 	}
 }

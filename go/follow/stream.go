@@ -106,7 +106,7 @@ func (s *stream) run() error {
 		s.goroutines.Go(func() { s.status() })
 	}
 
-	call, err := pb.NewWatchClient(s.client.ActiveConnection()).Watch(s.ctx, anySize)
+	call, err := pb.NewWatchClient(s.client.ActiveConnection()).Watch(withEpochs(s.ctx), anySize)
 	if err != nil {
 		return err
 	}

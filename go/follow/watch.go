@@ -50,7 +50,7 @@ func (f *follower) watch(ctx context.Context) error {
 	}
 
 	started := time.Now()
-	err = f.reach(ctx, f.position.revision)
+	err = f.reach(ctx, f.position.revision, f.position.epoch)
 	for err == nil {
 		err = f.deliverNext(ctx, w)
 	}
@@ -173,7 +173,7 @@ func (f *follower) deliver(ctx context.Context, response *pb.WatchResponse) erro
 	if part == gapChanges {
 		return nil // Only the end of a gap moves the position.
 	}
-	return f.reach(ctx, reached)
+	return f.reach(ctx, reached, epochOf(response.Header))
 }
 
 func (f *follower) deliverEvent(ctx context.Context, event *mvccpb.Event) error {
@@ -190,10 +190,11 @@ func (f *follower) deliverEvent(ctx context.Context, event *mvccpb.Event) error 
 }
 
 // reach records that no change up to a revision is missing, and tells the program.
-func (f *follower) reach(ctx context.Context, revision int64) error {
+func (f *follower) reach(ctx context.Context, revision int64, epoch uint64) error {
 	hasAdvanced := revision > f.position.revision
 	if hasAdvanced {
-		f.position.revision = revision
+		// The old epoch may have ended, so even an unknown one replaces it.
+		f.position.revision, f.position.epoch = revision, epoch
 		f.trouble = trouble{}
 	}
 
