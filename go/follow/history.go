@@ -8,6 +8,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 var errOtherHistory = errors.New("the store has gone back in time")
@@ -61,6 +63,11 @@ func (f *follower) checkEpoch(ctx context.Context, revision int64, epoch uint64,
 	var end int64
 	err := f.insist(ctx, func(ctx context.Context) error {
 		ends, header, err := askEpochs(ctx, f.client.ActiveConnection(), revision)
+		// An older relay or a proxy may lack the call, and then nothing can tell.
+		if status.Code(err) == codes.Unimplemented {
+			end = revision
+			return nil
+		}
 		if err != nil {
 			return err
 		}

@@ -253,6 +253,7 @@ mod coordination;
 pub mod discovery;
 mod endpoint;
 mod entry;
+mod epochs;
 mod error;
 mod error_policy;
 // Public only as the error type of `raw`.

@@ -1,5 +1,5 @@
 use crate::engine::Engine;
-use crate::{Error, LeaseId, View};
+use crate::{Error, LeaseId, Skips, View, skips};
 
 /// Data that an application keeps next to the keys, and changes together with them, such as a table of leases.
 ///
@@ -56,6 +56,12 @@ pub trait Extension: Clone + Send + Sync + 'static {
     /// Returns whether a put may attach its key to this lease. If not, the put is refused with `LeaseNotFound`.
     /// A group that removes a lease must also [delete its keys](crate::Group::delete_attached).
     fn has_lease(&self, lease: LeaseId) -> bool;
+
+    /// Returns the revisions that the application has made the store jump over, with
+    /// [`copy_changes`](crate::Group::copy_changes). By default there are none.
+    fn skips(&self) -> &Skips {
+        &skips::NONE
+    }
 }
 
 /// No extension: keys can be attached to any lease.

@@ -80,6 +80,7 @@ mod record;
 #[cfg(feature = "rocksdb")]
 mod salvage;
 mod scrub;
+mod skips;
 mod work;
 
 pub use attachments::Attachments;
@@ -93,6 +94,7 @@ pub use read::range::RangeResult;
 pub use read::view::View;
 pub use record::{ChangeKind, Record};
 pub use scrub::{Scrub, verify};
+pub use skips::Skips;
 pub use stentor_proto::kv::LeaseId;
 pub use stentor_proto::{LogPosition, Revision};
 pub use store::Store;

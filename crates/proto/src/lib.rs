@@ -11,6 +11,7 @@
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod epochs;
 mod error;
 pub mod kv;
 mod position;

@@ -99,6 +99,8 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
 
     // No wildcards, so that a new kind doesn't compile until it has a version.
     Some(match op {
+        Op::BeginEpoch(_) => 2,
+        Op::Relayed(relayed) if relayed.epochs.is_some() => 2,
         Op::Put(_)
         | Op::DeleteRange(_)
         | Op::Txn(_)

@@ -91,6 +91,7 @@ fn commit(revision: i64) -> Commit {
         revision: record.id.revision,
         records: [record].into(),
         compacted: None,
+        skipped_to: Revision::ZERO,
         oldest_known_revision: Revision::ZERO,
         is_replacement: false,
         large_deletes: Vec::new(),

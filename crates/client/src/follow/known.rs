@@ -9,6 +9,7 @@ use crate::follow::position::{KeyEffect, digest_of_pair};
 use crate::follow::tracker::Tracker;
 use crate::follow::update::UpdateDetails;
 use crate::keyspace::{ClusterIdentity, Namespace};
+use crate::kv::ReadPoint;
 use crate::{
     Batch, Error, ErrorKind, Gap, KeyRange, KeyValue, Position, Reset, Result, Revision, Update,
     WatchEvent,
@@ -294,8 +295,11 @@ impl DeliveredKeys {
     }
 
     /// Moves the position to the revision of a completed list, and queues `Synced`.
-    pub(super) fn finish_list(&mut self, revision: Revision, cluster: ClusterIdentity) {
+    pub(super) fn finish_list(&mut self, point: ReadPoint, cluster: ClusterIdentity) {
+        let revision = point.revision;
         self.tracker = Tracker::new(&self.range, cluster);
+        self.tracker.set_epoch(point.epoch);
+
         // The newest pair stands in for the last event, with which the store's history is checked later.
         let newest = self.keys.iter().max_by_key(|(_, version)| version.revision);
         if let Some((key, version)) = newest {

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use stentor_proto::etcdserverpb::ResponseHeader;
 
+use crate::epochs::StoreState;
 use crate::follow::task::FollowTask;
 use crate::kv::ReadPoint;
 use crate::{Error, KeyRange, KeyValue, Result, Revision};
@@ -20,6 +22,8 @@ pub(super) struct ListInProgress {
     unannounced_kind: Option<ListKind>,
     /// Revision and cluster of the list. The revision is zero until the first page has arrived.
     point: ReadPoint,
+    /// The point of the last attempt that was overtaken by a compaction.
+    abandoned: Option<ReadPoint>,
     /// The last key that was compared; empty at first.
     last_compared_key: Bytes,
 }
@@ -41,12 +45,16 @@ impl ListInProgress {
         ListInProgress {
             unannounced_kind: Some(kind),
             point: Revision::ZERO.into(),
+            abandoned: None,
             last_compared_key: Bytes::new(),
         }
     }
 
     /// Starts again at the newest revision. Only the difference from the keys so far is delivered.
     pub(super) fn restart(&mut self) {
+        if self.point.revision != Revision::ZERO {
+            self.abandoned = Some(self.point);
+        }
         self.point = Revision::ZERO.into();
         self.last_compared_key.clear();
     }
@@ -72,10 +80,21 @@ impl FollowTask {
             request = request.after_key(&list.last_compared_key);
         }
 
+        // The point of the keys that the program has.
+        let mut delivered_at = match list.abandoned {
+            _ if list.point.revision != Revision::ZERO => list.point,
+            _ if !is_difference => Revision::ZERO.into(),
+            Some(abandoned) => abandoned,
+            None => self.delivered.tracker.point(),
+        };
+
         let mut pages = request.pages_at(list.point);
         while let Some(page) = pages.next().await {
             let page = page?;
             check_order(&list.last_compared_key, &page)?;
+            self.check_epoch(delivered_at, pages.last_header).await?;
+            delivered_at = ReadPoint::from(&pages);
+
             let outdated = if keys_only {
                 self.outdated_keys(&page)?
             } else {
@@ -108,8 +127,15 @@ impl FollowTask {
         self.delivered
             .delete_missing(&list.last_compared_key, &[], list.point.revision);
         let cluster = self.identity_of(list.point).await;
-        self.delivered.finish_list(list.point.revision, cluster);
+        self.delivered.finish_list(list.point, cluster);
         self.flush().await
+    }
+
+    /// Checks that the store which has sent a header continues the history of a point.
+    async fn check_epoch(&self, point: ReadPoint, header: ResponseHeader) -> Result<()> {
+        let core = &self.client.core;
+        let store = StoreState::for_points(core, core.timeouts(), header, &[point]).await?;
+        store.check(point)
     }
 
     /// Returns the keys of a page whose values the program doesn't have.

@@ -11,7 +11,7 @@ use crate::{Error, ErrorKind, KeyRange, KeyValue, LeaseId, Revision};
 /// How far a [`Follow`](crate::Follow) has come. Save it as text with `to_string`, and `parse` it to
 /// [resume](crate::Follow::resume). With the feature `serde`, it is serialized as that text.
 ///
-/// Besides the revision, it identifies the cluster, the range and the last change, so that a store with another history
+/// Besides the revision, it identifies the cluster, its epoch, the range and the last change, so that a store with another history
 /// is noticed. A position that is converted from a [`Revision`] lacks these.
 ///
 /// **The text is as confidential as the keys and values of the range.** It has the key of the last change, and a hash
@@ -19,6 +19,8 @@ use crate::{Error, ErrorKind, KeyRange, KeyValue, LeaseId, Revision};
 #[derive(Clone, PartialEq, Eq)]
 pub struct Position {
     pub(super) revision: Revision,
+    /// An [epoch](crate::epochs) whose history includes the revision; 0 if it is unknown.
+    pub(super) epoch: u64,
     pub(super) cluster: ClusterIdentity,
     /// Digest of the range; 0 if it is unknown.
     pub(super) range: u64,
@@ -78,13 +80,14 @@ impl Position {
         self.revision
     }
 
-    /// Parses `REVISION.CLUSTER.ORIGIN.RANGE[.reset | .listedSTALLS-KEY][.KEY.REVISION.CHANGE]`.
+    /// Parses `REVISION[~EPOCH].CLUSTER.ORIGIN.RANGE[.reset | .listedSTALLS-KEY][.KEY.REVISION.CHANGE]`.
     fn parse(text: &str) -> Option<Position> {
         let fields: Vec<_> = text.split('.').collect();
         let [revision, cluster, origin, range, rest @ ..] = &fields[..] else {
             return None;
         };
 
+        let (revision, epoch) = revision.split_once('~').unwrap_or((revision, "0"));
         let (coverage, last) = match rest {
             [coverage, last @ ..] if matches!(last.len(), 0 | 3) => {
                 (Coverage::parse(coverage)?, last)
@@ -99,6 +102,7 @@ impl Position {
 
         Some(Position {
             revision: parse_revision(revision)?,
+            epoch: parse_hex(epoch)?,
             cluster: ClusterIdentity {
                 id: parse_hex(cluster)?,
                 origin: parse_hex(origin)?,
@@ -165,6 +169,7 @@ impl From<Revision> for Position {
     fn from(revision: Revision) -> Position {
         Position {
             revision,
+            epoch: 0,
             cluster: ClusterIdentity::default(),
             range: 0,
             last: None,
@@ -185,7 +190,12 @@ impl fmt::Debug for Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ClusterIdentity { id, origin } = self.cluster;
-        let mut text = format!("{}.{id:x}.{origin:x}.{:x}", self.revision, self.range);
+        let mut text = self.revision.to_string();
+        if self.epoch != 0 {
+            write!(text, "~{:x}", self.epoch)?;
+        }
+        write!(text, ".{id:x}.{origin:x}.{:x}", self.range)?;
+
         match &self.coverage {
             Coverage::Nothing => text.push_str(".reset"),
             Coverage::UpTo { key, stalls } => {
@@ -293,7 +303,7 @@ fn digest(first: &[u8], second: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    const SAVED: [&str; 9] = [
+    const SAVED: [&str; 10] = [
         "7.0.0.0.9de23fe6d2224f58",
         "7.ab.12.cd.reset.55cd2224771893dc",
         "7.ab.12.cd.L2E.5.ef.9bf3fe621c61915c",
@@ -303,6 +313,7 @@ mod tests {
         "7.ab.12.cd.listed1-L2I.L2E.5.ef.d69a0289a6102176",
         "7.ab.12.cd.L2E.05.ef.19858ced3b08c94c",
         "7.ab.12.cd.L2E.0.absent.deca75e1c0cb1d7b",
+        "7~1f.ab.12.cd.L2E.05.ef.8fc8a4babdca641f",
     ];
 
     #[test]

@@ -81,6 +81,7 @@ impl PositionReads {
         ReadPoint {
             revision,
             cluster: self.cluster,
+            epoch: 0,
         }
     }
 }

@@ -192,7 +192,7 @@ impl FollowTask {
         let mut watch = self.start_watch(self.watch_request().net_changes()).await?;
         while let Some(target) = self.delivered.catch_up_target() {
             match self.next_item_until(&mut watch, target).await? {
-                Some(item) => self.handle_item(item).await?,
+                Some(item) => self.handle_item(item, &watch).await?,
                 None => {
                     self.delivered.unchanged_until(target);
                     self.delivered.queue_synced();
@@ -275,7 +275,7 @@ impl FollowTask {
             };
 
             let has_resumed = matches!(item, WatchItem::Resumed { .. });
-            self.handle_item(item).await?;
+            self.handle_item(item, watch).await?;
             if has_resumed {
                 return Ok(());
             }
@@ -319,7 +319,8 @@ impl FollowTask {
         }
     }
 
-    async fn handle_item(&mut self, item: WatchItem) -> Result<()> {
+    async fn handle_item(&mut self, item: WatchItem, watch: &Watch) -> Result<()> {
+        self.delivered.tracker.set_epoch(watch.epoch());
         match item {
             WatchItem::Events(batch) => self.delivered.apply_batch(batch),
             WatchItem::Progress(revision) => self.delivered.reached(revision),

@@ -25,6 +25,7 @@ impl Tracker {
     pub fn new(range: &KeyRange, cluster: ClusterIdentity) -> Tracker {
         Tracker(Position {
             revision: Revision::ZERO,
+            epoch: 0,
             cluster,
             range: digest_of_range(range),
             last: None,
@@ -94,7 +95,19 @@ impl Tracker {
         ReadPoint {
             revision: self.0.revision,
             cluster: KnownCluster::new(self.0.cluster.id),
+            epoch: self.0.epoch,
         }
+    }
+
+    /// Returns an epoch whose history includes the [revision](Self::revision), or 0 if it is unknown.
+    #[cfg(feature = "raw")]
+    pub fn epoch(&self) -> u64 {
+        self.0.epoch
+    }
+
+    /// Records the epoch of the response from which the next changes come, or 0 if it has named none.
+    pub fn set_epoch(&mut self, epoch: u64) {
+        self.0.epoch = epoch;
     }
 
     /// Records a put or a listed pair. Lists and net changes may come in any order.

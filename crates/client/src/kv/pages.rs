@@ -12,7 +12,7 @@ use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
 use stentor_conventions::debug_fields;
 use stentor_proto::KeyInterval;
-use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -32,6 +32,8 @@ pub struct Pages {
     rest: VecDeque<KeyInterval>,
     /// Revision and cluster of all pages.
     pub(super) point: ReadPoint,
+    /// The header of the last page.
+    pub(crate) last_header: ResponseHeader,
     size: PageSize,
     /// True if the limit has left out pairs.
     has_more: bool,
@@ -105,6 +107,7 @@ impl Pages {
             options,
             rest,
             point,
+            last_header: ResponseHeader::default(),
             size: PageSize::new(),
             has_more: false,
             pending: None,
@@ -145,6 +148,7 @@ impl Pages {
             pairs,
             self.point.revision,
             self.point.cluster.id(),
+            self.point.epoch,
             self.has_more,
         ))
     }
@@ -154,6 +158,7 @@ impl Pages {
         let part = self.rest.front()?.clone();
         let options = RangeRequest {
             revision: self.point.revision.get(),
+            with_epoch: true,
             ..self.options.request.clone()
         };
 
@@ -192,6 +197,7 @@ impl Pages {
             }
             Ok(response) => response,
         };
+        self.last_header = response.header.unwrap_or_default();
 
         let bytes: usize = response
             .kvs

@@ -7,14 +7,16 @@ use crate::keyspace::{KnownCluster, revision};
 use crate::transport::{Completed, Purpose, RetryRule};
 use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 
-/// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
-/// point of an unknown cluster. See [`WatchBuilder::after`](crate::request::WatchBuilder::after).
+/// Point in the history of a store: a revision, and the history to which it belongs. A [`Revision`] alone converts to a
+/// point of an unknown history. See [`WatchBuilder::after`](crate::request::WatchBuilder::after).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPoint {
     /// Zero for the newest revision.
     pub(crate) revision: Revision,
     /// Unknown until the first response.
     pub(crate) cluster: KnownCluster,
+    /// An [epoch](crate::epochs) whose history includes the revision; 0 if it is unknown.
+    pub(crate) epoch: u64,
 }
 
 #[cfg(feature = "raw")]
@@ -25,7 +27,20 @@ impl ReadPoint {
         ReadPoint {
             revision,
             cluster: KnownCluster::pinned(cluster_id),
+            epoch: 0,
         }
+    }
+
+    /// Names an epoch whose history includes the revision. A watch from there also fails if the store has gone back in
+    /// time.
+    #[must_use]
+    pub fn in_epoch(self, epoch: u64) -> ReadPoint {
+        ReadPoint { epoch, ..self }
+    }
+
+    /// Returns an epoch whose history includes the revision, or 0 if the server has named none.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// Returns the revision.
@@ -44,6 +59,7 @@ impl From<Revision> for ReadPoint {
         ReadPoint {
             revision,
             cluster: KnownCluster::default(),
+            epoch: 0,
         }
     }
 }
@@ -53,6 +69,7 @@ impl From<&Listing> for ReadPoint {
         ReadPoint {
             revision: list.revision(),
             cluster: KnownCluster::new(list.cluster_id()),
+            epoch: list.epoch(),
         }
     }
 }
@@ -109,7 +126,7 @@ impl ReadPoint {
     }
 
     /// Checks that a response comes from the same history as the previous ones. The first response fixes the cluster,
-    /// and the revision unless one was given.
+    /// the epoch, and the revision unless one was given.
     pub(crate) fn check(
         &mut self,
         client: &Client,
@@ -133,6 +150,9 @@ impl ReadPoint {
         client.core.newest_revision.observe(store_revision);
         if self.revision == Revision::ZERO {
             self.revision = store_revision;
+        }
+        if self.epoch == 0 {
+            self.epoch = header.epoch;
         }
         Ok(response)
     }

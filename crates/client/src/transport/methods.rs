@@ -113,6 +113,7 @@ methods! {
         Clients(ClientsRequest) -> ClientsResponse;
         Replication(ReplicationRequest) -> ReplicationResponse;
         Diagnostics(DiagnosticsRequest) -> DiagnosticsResponse;
+        Epochs(EpochsRequest) -> EpochsResponse;
         ReadAccess(ReadAccessRequest) -> ReadAccessResponse;
     }
 }

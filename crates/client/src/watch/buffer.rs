@@ -32,6 +32,8 @@ struct WatchBufferState {
     abandoned: bool,
     /// Last revision that the program has taken completely.
     position: Option<Revision>,
+    /// An epoch whose history includes the position; 0 if it is unknown.
+    epoch: u64,
     waker: Option<Waker>,
     /// Task of a stream that waits for room.
     stream_waker: Option<Waker>,
@@ -60,6 +62,8 @@ enum BufferedItem {
     /// The start of a [gap](crate::Gap) or some of its net changes, and their size in bytes.
     Gap(WatchItem, usize),
     Progress(Revision),
+    /// The epoch of the items that follow.
+    Epoch(u64),
     Notice(WatchItem),
     Response(Box<WatchResponse>),
     End(Option<Error>),
@@ -140,6 +144,16 @@ impl WatchBuffer {
         self.0.lock().position.get_or_insert(revision);
     }
 
+    /// Sets the epoch of the items that are added from now on.
+    pub(crate) fn set_epoch(&self, epoch: u64) {
+        let mut state = self.0.lock();
+        if state.queue.is_empty() {
+            state.epoch = epoch;
+        } else {
+            state.enqueue(BufferedItem::Epoch(epoch));
+        }
+    }
+
     pub(crate) fn created(&self) {
         let mut state = self.0.lock();
         if state.stage == WatchStage::Starting {
@@ -214,6 +228,10 @@ impl WatchBuffer {
         self.0.lock().position
     }
 
+    pub(crate) fn epoch(&self) -> u64 {
+        self.0.lock().epoch
+    }
+
     /// Ready when the server has confirmed the watcher, or when the watch has ended before that.
     pub(crate) fn poll_created(&self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         let mut state = self.0.lock();
@@ -252,6 +270,7 @@ impl WatchBuffer {
                         break Some(Ok(WatchItem::Progress(revision)));
                     }
                 }
+                BufferedItem::Epoch(epoch) => state.epoch = epoch,
                 BufferedItem::Notice(notice) => {
                     state.notices -= 1;
                     break Some(Ok(notice));
@@ -328,7 +347,7 @@ impl WatchBufferState {
         let last = self
             .queue
             .iter()
-            .rfind(|entry| !matches!(entry, BufferedItem::Progress(_)));
+            .rfind(|entry| !matches!(entry, BufferedItem::Progress(_) | BufferedItem::Epoch(_)));
         matches!(last, Some(BufferedItem::Batch(..) | BufferedItem::Gap(..)))
     }
 

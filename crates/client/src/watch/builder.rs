@@ -47,6 +47,7 @@ impl WatchBuilder {
     /// store. See also [`after`](Self::after).
     pub fn from(mut self, revision: Revision) -> Self {
         self.spec.start = StartPoint::From(revision);
+        self.spec.epoch = 0;
         self
     }
 
@@ -68,14 +69,15 @@ impl WatchBuilder {
     /// # }
     /// ```
     ///
-    /// A [list](crate::Listing) and its [pages](crate::Pages) remember their cluster: if another one responds, the
-    /// watch ends with `HistoryReset`. A revision alone doesn't identify its store. If that was replaced, by a backup
-    /// or another cluster, and the new one is past this revision, the watch starts in the middle of an unrelated
-    /// history, undetected. If that can happen between two runs of the program, use [`Client::follow`].
+    /// A [list](crate::Listing) and its [pages](crate::Pages) remember their history: if another cluster responds,
+    /// or Stentor has gone back in time, the watch ends with `HistoryReset`. A revision alone doesn't identify its
+    /// history. If the store was replaced, and has used this revision again, the watch starts in the middle of an
+    /// unrelated history, undetected. If that can happen between two runs of the program, use [`Client::follow`].
     pub fn after(mut self, seen: impl Into<ReadPoint>) -> Self {
-        let ReadPoint { revision, cluster } = seen.into();
-        self.spec.start = StartPoint::After(revision);
-        self.spec.cluster = cluster;
+        let seen = seen.into();
+        self.spec.start = StartPoint::After(seen.revision);
+        self.spec.cluster = seen.cluster;
+        self.spec.epoch = seen.epoch;
         self
     }
 

@@ -91,6 +91,12 @@ impl Watch {
         self.buffer.position()
     }
 
+    /// Returns an epoch whose history includes the items taken so far, or 0 if the server has named none.
+    #[doc(hidden)]
+    pub fn epoch(&self) -> u64 {
+        self.buffer.epoch()
+    }
+
     /// Returns a handle that controls the watch from other tasks.
     ///
     /// ```no_run

@@ -19,8 +19,9 @@ use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
 
+use crate::epochs::StoreState;
 use crate::fault::{Fault, OUTDATED_AUTH_DELAY, Reaction};
-use crate::keyspace::revision;
+use crate::kv::ReadPoint;
 use crate::transport::{
     Core, LastActivity, PooledConnection, Purpose, Random, RetryRule, Timeouts, lengthened,
     sleep_until,
@@ -469,11 +470,9 @@ impl Hub {
         match report {
             // Reads are identified by their number, and may outlive the stream.
             TaskReport::Read { number, found } => match found {
-                Ok((current, cluster)) => {
+                Ok(store) => {
                     driver.read_timeouts = 0;
-                    driver
-                        .group
-                        .handle_read_result(number, current, cluster, now);
+                    driver.group.handle_read_result(number, &store, now);
                 }
                 Err(error) => {
                     driver.read_timeouts += u32::from(error.kind() == ErrorKind::DeadlineExceeded);
@@ -539,9 +538,14 @@ impl Hub {
                     driver.record_member(&self.core);
                     self.check_member(id, time_limit);
                 }
-                Action::Read { number, key, at } => {
+                Action::Read {
+                    number,
+                    key,
+                    at,
+                    points,
+                } => {
                     let timeouts = driver.read_timeouts;
-                    self.spawn_revision_read(id, number, key, at, timeouts);
+                    self.spawn_revision_read(id, number, key, at, points, timeouts);
                 }
                 Action::Refused {
                     id: watcher_id,
@@ -659,6 +663,7 @@ impl Hub {
         number: u64,
         key: Bytes,
         at: Revision,
+        points: Vec<ReadPoint>,
         timed_out: u32,
     ) {
         let core = self.core.clone();
@@ -670,7 +675,7 @@ impl Hub {
         // The epoch doesn't matter, since a read belongs to no stream.
         let reporter = GroupReporter::new(&self.reporter, id, 0);
         self.tasks.spawn(async move {
-            let found = read_store_revision(&core, key, at, timeouts).await;
+            let found = read_store(&core, key, at, &points, timeouts).await;
             reporter.send(TaskReport::Read { number, found }).await.ok();
         });
     }
@@ -794,18 +799,20 @@ async fn fetch_version(core: &Core, connection: &PooledConnection) -> Option<Ser
     None
 }
 
-/// Returns the revision of the store and the cluster id, by a linearizable read of a key at a revision, or at the
-/// newest if that is zero.
-async fn read_store_revision(
+/// Returns the state of the store that `points` are checked against, by a linearizable read of a key at a revision, or
+/// at the newest if that is zero.
+async fn read_store(
     core: &Core,
     key: Bytes,
     at: Revision,
+    points: &[ReadPoint],
     timeouts: Timeouts,
-) -> Result<(Revision, u64)> {
+) -> Result<StoreState> {
     let request = RangeRequest {
         key,
         revision: at.get(),
         count_only: true,
+        with_epoch: true,
         ..RangeRequest::default()
     };
 
@@ -815,5 +822,5 @@ async fn read_store_revision(
         .await?;
 
     let header = completed.response.header.unwrap_or_default();
-    Ok((revision(header.revision), header.cluster_id))
+    StoreState::for_points(core, timeouts, header, points).await
 }

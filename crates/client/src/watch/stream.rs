@@ -4,14 +4,15 @@ use std::future::poll_fn;
 
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
-use stentor_proto::grpc::SERVER_METADATA;
+use stentor_proto::grpc::{SERVER_METADATA, WITH_EPOCH_METADATA};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tower::ServiceExt as _;
 
-use crate::Revision;
+use crate::epochs::StoreState;
 use crate::fault::Fault;
 use crate::transport::{Core, LastActivity, PooledConnection, Purpose, require_leader, stub};
 use crate::watch::buffer::WatchBuffer;
@@ -35,8 +36,7 @@ pub(crate) enum TaskReport {
     Version(Option<ServerVersion>),
     Read {
         number: u64,
-        /// The store's revision and the cluster id.
-        found: crate::error::Result<(Revision, u64)>,
+        found: crate::error::Result<StoreState>,
     },
 }
 
@@ -73,6 +73,10 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     let mut request = Request::new(UnboundedReceiverStream::new(setup.requests));
     token.attach_to(&mut request);
     require_leader(&mut request);
+    request
+        .metadata_mut()
+        .insert(WITH_EPOCH_METADATA, MetadataValue::from_static("true"));
+
     let limit_messages = if setup.is_raw {
         std::convert::identity
     } else {

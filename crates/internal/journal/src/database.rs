@@ -227,6 +227,8 @@ pub struct Append {
 pub struct Response {
     /// Identifies the server's process, for example by its start time. It changes with each restart and failover.
     pub server: u64,
+    /// Identifies the tables in this run of the server. It also changes when they are restored from a dump.
+    pub tables: u64,
     /// The head, including the appended row.
     pub head: Head,
     /// True if the row was appended. Its place is then [`Head::end`].

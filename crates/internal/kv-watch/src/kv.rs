@@ -138,7 +138,12 @@ impl KvService {
         let response = self
             .read(account, view, move |local, view| {
                 view.authorize(&caller, &AccessRequest::Range(&request))?;
-                TwoPassEncoder::range(view, &request, &local.header_without_revision())
+
+                let mut header = local.header_without_revision();
+                if request.with_epoch {
+                    header.epoch = view.epoch();
+                }
+                TwoPassEncoder::range(view, &request, &header)
             })
             .await;
         let ended_at = Instant::now();

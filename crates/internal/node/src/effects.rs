@@ -53,6 +53,7 @@ impl Effect<'_> {
             | Op::Txn(_)
             | Op::Relayed(_)
             | Op::LeaseCheckpoint(_)
+            | Op::BeginEpoch(_)
             | Op::ClockJump(_)
             | Op::JournalCursor(_)
             | Op::Alarm(_) => None,

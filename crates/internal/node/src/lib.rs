@@ -104,5 +104,5 @@ pub use settings::{AutoCompaction, CorruptionChecks, NodeSettings, Quota, TokenK
 #[cfg(feature = "jwt")]
 pub use settings::{JwtKey, JwtSettings};
 pub use start::Tasks;
-pub use storage::{Disks, Received, Storage, diagnose};
+pub use storage::{BootMarker, Disks, Received, Storage, diagnose};
 pub use writes::{AdmittedWrite, Writes, WritesInFlight};

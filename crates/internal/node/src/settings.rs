@@ -34,6 +34,8 @@ pub struct NodeSettings {
     pub force_new_cluster: bool,
     /// Lets a member without data create a cluster although an earlier one has existed, and never yield to that one.
     pub starts_afresh: bool,
+    /// The store is a relay's copy, so its revisions and epochs are those of the source.
+    pub is_relay: bool,
     /// Highest cluster version that this member supports. Only tests set a different one than that of this
     /// release.
     pub supported_version: u32,
@@ -246,6 +248,7 @@ mod tests {
                 member_id: None,
                 force_new_cluster: false,
                 starts_afresh: false,
+                is_relay: false,
                 supported_version: stentor_state::version::SUPPORTED,
                 strict_reconfig_check: true,
                 max_learners: 1,

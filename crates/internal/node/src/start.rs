@@ -19,7 +19,8 @@
 //!    - `watchdog` ends the streams that require a leader if the driver or the applier hangs.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
-//!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
+//!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches. The member
+//!      vouches from then on.
 //!    - On a journal, instead of `publish`: `membership` keeps the list of members, `messages` talks to the others,
 //!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a local store that is behind.
 //!    - Tasks that the server adds with [`Tasks::push`].
@@ -226,6 +227,7 @@ impl Node {
         let local = Arc::new(LocalState::new(
             opened.store,
             opened.identity,
+            opened.vouching,
             settings.clone(),
             environment,
             metrics,

@@ -1,5 +1,6 @@
 //! Messages between members.
 
+use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
 
 use crate::error::ReplicaError;
@@ -12,6 +13,9 @@ use crate::storage;
 /// proposal](ReplicaMessage::is_proposal), but must not be modified.
 #[derive(Clone, Debug)]
 pub struct ReplicaMessage(pub(crate) eraftpb::Message);
+
+/// The context of a vote that [vouches](ReplicaMessage::vouches). The library gives votes no context, and ignores it.
+const VOUCHES: &[u8] = b"vouches";
 
 /// The two classes of messages. Each should have a connection of its own, so that control messages
 /// never queue behind entries.
@@ -85,6 +89,23 @@ impl ReplicaMessage {
     /// Returns true if the leader transfers leadership to the receiver, which starts an election at once.
     pub fn is_timeout_now(&self) -> bool {
         self.0.msg_type == MessageType::MsgTimeoutNow
+    }
+
+    /// Returns whether the message grants or refuses a vote in an election.
+    pub fn is_vote(&self) -> bool {
+        self.0.msg_type == MessageType::MsgRequestVoteResponse
+    }
+
+    /// Returns whether the message grants a vote, whose sender knows that it has forgotten no entry.
+    pub fn vouches(&self) -> bool {
+        self.is_vote() && !self.0.reject && self.0.context == VOUCHES
+    }
+
+    /// Makes a vote [vouch](ReplicaMessage::vouches). Has no effect on other messages.
+    pub fn set_vouches(&mut self) {
+        if self.is_vote() {
+            self.0.context = Bytes::from_static(VOUCHES);
+        }
     }
 
     /// Returns the contents of its entries or proposals.

@@ -40,20 +40,26 @@ pub(crate) async fn run(relay: &Relay) -> Infallible {
 /// This is a binary search with reads. A watch reports the compacted revision directly, but a member that is behind may
 /// accept it and then send nothing.
 pub(crate) async fn oldest_revision(source: &SourceCluster, from: Revision) -> Result<Revision> {
+    if source.has_revision(from).await? {
+        return Ok(from);
+    }
+
+    // A skipped revision can't be read either, so the search takes the end of its skip for it.
+    let skips = source.skips().await?;
     let mut oldest = from;
     // Repeat the search if the source was compacted again in the meantime.
-    while !source.has_revision(oldest).await? {
+    while !source.has_revision(skips.round_up(oldest)).await? {
         let mut compacted = oldest;
         oldest = source.newest().await?.revision();
 
         while compacted.next() < oldest {
             let middle = Revision::new(compacted.get().midpoint(oldest.get())).unwrap_or(oldest);
-            if source.has_revision(middle).await? {
+            if source.has_revision(skips.round_up(middle)).await? {
                 oldest = middle;
             } else {
                 compacted = middle;
             }
         }
     }
-    Ok(oldest)
+    Ok(skips.round_up(oldest))
 }

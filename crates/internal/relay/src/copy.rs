@@ -22,7 +22,7 @@ use crate::list::{
 use crate::pair::event_to_wire;
 use crate::relay::Relay;
 use crate::verify::{self, FULL_SPEED_TIME};
-use crate::{compaction, prefix};
+use crate::{compaction, epochs, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -218,7 +218,9 @@ async fn check_watched_member(relay: &Relay, watch: WatchControl) -> Infallible 
 
 /// Watches the changes after a revision. Waits while the source is unavailable.
 pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error> {
-    let seen = ReadPoint::in_cluster(after, relay.node().identity().cluster_id);
+    let node = relay.node();
+    let seen = ReadPoint::in_cluster(after, node.identity().cluster_id)
+        .in_epoch(node.store().epoch_of(after));
     let keys = prefix::watched_keys(relay.source()).await;
     let watch = relay.source().client().watch(keys).after(seen);
 
@@ -278,6 +280,7 @@ async fn copy_changes(
     watch_start: WatchStart,
 ) -> Result<Infallible, AttemptError> {
     check_not_restored(relay, watch_start).await?;
+    epochs::copy(relay, watch.epoch(), relay.revision()).await?;
     relay.set_connected(true);
 
     let mut changes = PendingChanges::default();
@@ -292,7 +295,7 @@ async fn copy_changes(
             None
         };
         let Some(item) = received else {
-            changes.apply(relay).await?;
+            changes.apply(relay, watch.epoch()).await?;
             continue;
         };
 
@@ -309,7 +312,7 @@ async fn copy_changes(
                 report_interruption(relay, &interruption)
             }
             Some(Ok(WatchItem::Resumed { endpoint, gap, .. })) => {
-                changes.apply(relay).await?;
+                changes.apply(relay, watch.epoch()).await?;
                 check_not_restored(relay, WatchStart::AfterInterruption).await?;
                 relay.set_connected(true);
                 info!(%endpoint, gap_seconds = gap.as_secs_f64(), "copying from the source again");
@@ -317,7 +320,7 @@ async fn copy_changes(
             Some(Ok(_)) => {}
             ended => {
                 relay.verification.interrupted();
-                changes.apply(relay).await?;
+                changes.apply(relay, watch.epoch()).await?;
                 ended.transpose()?;
                 return Err(ended_without_error().into());
             }
@@ -372,14 +375,15 @@ impl PendingChanges {
         Ok(())
     }
 
-    /// Moves the changes into the local store.
-    async fn apply(&mut self, relay: &Relay) -> Result<(), CopyError> {
+    /// Moves the changes into the local store. They are part of the history of `epoch`.
+    async fn apply(&mut self, relay: &Relay, epoch: u64) -> Result<(), AttemptError> {
         let PendingChanges {
             events, revision, ..
         } = std::mem::take(self);
         if revision <= relay.revision() {
             return Ok(());
         }
+        epochs::copy(relay, epoch, revision).await?;
         relay.metrics.events.inc_by(events.len() as u64);
 
         let mut batches = batches(events.into_iter(), ENTRY_BYTES);
@@ -394,9 +398,9 @@ impl PendingChanges {
         let last = Relayed {
             revision: revision.get(),
             events,
-            compacted: 0,
+            ..Relayed::default()
         };
-        apply(relay, last).await
+        Ok(apply(relay, last).await?)
     }
 }
 
@@ -405,7 +409,7 @@ pub(crate) fn entry_up_to_last_event(events: Vec<Event>) -> Relayed {
     Relayed {
         revision: events.last().map_or(0, revision_of),
         events,
-        compacted: 0,
+        ..Relayed::default()
     }
 }
 

@@ -22,6 +22,7 @@
 
 mod compaction;
 mod copy;
+mod epochs;
 mod lag;
 mod list;
 mod metrics;

@@ -94,7 +94,7 @@ impl<'a> InitialList<'a> {
         let revision = match start {
             ListStart::Newest => newest,
             ListStart::WithHistory => {
-                let wanted = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default();
+                let wanted = source.skips().await?.step(newest, -OLDER_REVISIONS);
                 oldest_revision(source, wanted.max(Revision::FIRST)).await?
             }
         };
@@ -194,9 +194,10 @@ impl<'a> InitialList<'a> {
             return Ok(());
         };
 
-        // The watch of a prefix learns only from progress notifications that other keys have advanced the revision.
+        // Only progress notifications show that other keys than those of a prefix, or a skip, have advanced the revision.
         let prefix = self.relay.source().prefix();
-        if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
+        let needs_progress = !prefix.is_empty() || watch.epoch() != 0;
+        if needs_progress && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
             watch.control().request_progress();
             self.progress_requested = Instant::now();
         }
@@ -261,6 +262,7 @@ impl<'a> InitialList<'a> {
             revision: self.spooled_revision.get(),
             events,
             compacted: self.last_page_revision.get(),
+            epochs: None,
         };
         copy::apply(self.relay, last).await?;
 

@@ -1,6 +1,7 @@
-//! Advances the revision of a copy that has only the keys with a prefix.
+//! Advances the revision of a copy where no event does.
 //!
-//! Changes of other keys create revisions too, of which a watch of the prefix learns only by progress notifications.
+//! If the copy has only the keys with a prefix, changes of other keys create revisions too. So do the skips of the
+//! source. The watch learns of both only by progress notifications.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -83,7 +84,7 @@ fn has_reliable_progress(version: &str) -> bool {
 /// periodically. Calls that wait at the same time share a request.
 pub(crate) async fn request_progress(relay: &Relay, watch: WatchControl) -> Infallible {
     if relay.source().prefix().is_empty() {
-        std::future::pending::<()>().await;
+        match request_progress_past_skips(relay, watch).await {}
     }
 
     loop {
@@ -91,6 +92,25 @@ pub(crate) async fn request_progress(relay: &Relay, watch: WatchControl) -> Infa
         watch.request_progress();
         if let Ok(revision) = awaited {
             let _ = timeout(REPEAT_INTERVAL, relay.reached(revision)).await;
+        }
+    }
+}
+
+/// Like [`request_progress`], for a copy of all keys. Its events show every revision but the end of a skip, so it asks
+/// only if it is behind and doesn't advance.
+async fn request_progress_past_skips(relay: &Relay, watch: WatchControl) -> Infallible {
+    let mut status = relay.status();
+    loop {
+        // The sender lives as long as the relay.
+        let _ = status
+            .wait_for(|status| status.source_revision > relay.revision())
+            .await;
+
+        let before = relay.revision();
+        sleep(REPEAT_INTERVAL).await;
+        // A source without epochs never skips.
+        if relay.revision() == before && relay.node().view().epoch() != 0 {
+            watch.request_progress();
         }
     }
 }

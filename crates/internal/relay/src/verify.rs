@@ -369,8 +369,9 @@ pub(crate) fn compare_recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), 
 /// Returns the keys of the newest changes, each with the revision at which it should be compared.
 fn recently_changed(view: &StateView) -> Result<Vec<(Bytes, Revision)>, VerifyError> {
     let oldest_readable = view.compacted().unwrap_or_default();
-    let oldest_recent =
-        Revision::new(view.revision().get() + 1 - RECENT_CHANGES as i64).unwrap_or_default();
+    let oldest_recent = view
+        .skips()
+        .step(view.revision(), 1 - RECENT_CHANGES as i64);
     let records = view.history(oldest_recent.max(oldest_readable), view.revision())?;
 
     let mut changed = Vec::new();

@@ -297,6 +297,7 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
             revision: lost.get(),
             events: vec![event],
             compacted: 0,
+            epochs: None,
         };
         copy.relay
             .node()
@@ -469,6 +470,7 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
                 revision: 3,
                 events: lost.into(),
                 compacted: 0,
+                epochs: None,
             })
             .await
             .unwrap();

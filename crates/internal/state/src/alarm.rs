@@ -125,6 +125,7 @@ fn is_allowed_while_corrupt(op: &Op) -> bool {
             | Op::Auth(_)
             | Op::LeaseCheckpoint(_)
             | Op::BeginLineage(_)
+            | Op::BeginEpoch(_)
             | Op::ClockJump(_)
             | Op::JournalCursor(_)
     )

@@ -7,8 +7,8 @@ use stentor_proto::{EtcdError, Revision};
 use crate::auth::AccessRequest;
 use crate::tables::ApplyGroup;
 use crate::{
-    ApplyInput, ApplyOutcome, ApplyResponse, Caller, alarm, auth, clock, freeze, journal, lease,
-    lineage, member, relayed,
+    ApplyInput, ApplyOutcome, ApplyResponse, Caller, alarm, auth, clock, epochs, freeze, journal,
+    lease, lineage, member, relayed,
 };
 
 /// Evaluates one entry.
@@ -42,7 +42,7 @@ pub(crate) fn evaluate(
         group.set_user(&entry.user);
     }
 
-    match run(group, op) {
+    match run(group, op, entry.time_unix_ms) {
         Ok(response) => Ok(Ok(response)),
         Err(Error::Refused(error)) => Ok(Err(error)),
         Err(error) => Err(error),
@@ -70,7 +70,7 @@ fn admit(group: &ApplyGroup<'_>, entry: &LogEntry, op: &Op) -> Result<(), EtcdEr
     Ok(())
 }
 
-fn run(group: &mut ApplyGroup<'_>, op: &Op) -> Result<ApplyResponse, Error> {
+fn run(group: &mut ApplyGroup<'_>, op: &Op, unix_ms: u64) -> Result<ApplyResponse, Error> {
     match op {
         Op::Put(put) => group.put(put).map(ApplyResponse::Put),
         Op::DeleteRange(delete) => group.delete_range(delete).map(ApplyResponse::DeleteRange),
@@ -90,6 +90,7 @@ fn run(group: &mut ApplyGroup<'_>, op: &Op) -> Result<ApplyResponse, Error> {
         Op::Relayed(relayed) => relayed::apply(group, relayed),
         Op::ClockJump(jump) => Ok(clock::jump(group, *jump)),
         Op::JournalCursor(cursor) => Ok(journal::advance(group, *cursor)),
-        Op::BeginLineage(begin) => lineage::apply(group, begin),
+        Op::BeginLineage(begin) => lineage::apply(group, begin, unix_ms),
+        Op::BeginEpoch(begin) => epochs::begin(group, *begin, unix_ms),
     }
 }

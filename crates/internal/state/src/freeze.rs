@@ -36,6 +36,7 @@ fn is_allowed_while_frozen(op: &Op) -> bool {
         | Op::Member(_)
         | Op::LeaseCheckpoint(_)
         | Op::BeginLineage(_)
+        | Op::BeginEpoch(_)
         | Op::ClockJump(_)
         | Op::JournalCursor(_) => true,
         _ => false,

@@ -40,7 +40,9 @@
 mod alarm;
 mod apply;
 pub mod auth;
+mod ceiling;
 mod clock;
+mod epochs;
 pub mod etcd_snapshot;
 mod freeze;
 mod identity;
@@ -62,6 +64,7 @@ mod view;
 
 pub use alarm::{Alarm, AlarmKind, SMALL_OVERWRITE_BYTES, is_small_put};
 pub use auth::{Auth, Caller};
+pub use epochs::EPOCHS_VERSION;
 pub use identity::{identity, set_identity};
 pub use journal::journal_cursor;
 pub use lease::{LEASE_BYTES, Lease, Leases};

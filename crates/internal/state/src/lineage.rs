@@ -11,31 +11,16 @@
 use prost::Message;
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
-use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
 use crate::tables::{ApplyGroup, load_record};
-use crate::{ApplyResponse, StateStore, StateView, Tables, member};
+use crate::{ApplyResponse, StateStore, StateView, Tables, ceiling, epochs, member};
 
 /// Key of the lineage's record. Snapshots between members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"lineage";
 
 /// Key of the record that exists until a fork is complete. No snapshot contains it.
 pub(crate) const FORK_KEY: &[u8] = b"fork";
-
-/// Number of revisions that a [bump] skips if the clock is too far behind.
-const FALLBACK_BUMP: i64 = 1_000_000_000;
-
-/// Start of 2020 in milliseconds since 1970. A clock that shows an earlier time was never set.
-const ORIGIN_UNIX_MS: u64 = 1_577_836_800_000;
-
-/// Revisions that each millisecond since the origin stands for. Revisions stay within 14 digits until 2051: Lua's JSON
-/// library rounds longer numbers, so APISIX would resume its watches at wrong revisions.
-const REVISIONS_PER_MS: u64 = 100;
-
-/// Highest revision that a time stands for, so that no clock can use up the revisions.
-const HIGHEST_BY_TIME: u64 = 1 << 62;
-const _: () = assert!(HIGHEST_BY_TIME < (i64::MAX - FALLBACK_BUMP) as u64);
 
 /// Returns the lineage of the store in an engine. Its id is 0 if it has not begun.
 ///
@@ -60,6 +45,13 @@ pub fn mark_restored(engine: &dyn Engine, restore_id: u64, needs_bump: bool) -> 
     batch.put(Family::Meta, KEY, lineage.encode_to_vec());
     engine.write(batch, Durability::Synced)?;
     Ok(engine.flush()?)
+}
+
+impl Tables {
+    /// Returns whether the store awaits a lineage that will begin with a [bump].
+    pub(crate) fn awaits_bump(&self) -> bool {
+        self.lineage.needs_bump || self.fork.is_some_and(|fork| fork.needs_bump)
+    }
 }
 
 impl StateView {
@@ -145,13 +137,15 @@ fn set_fork(tables: &mut Tables, batch: &mut Batch, fork: ForkRecord) {
     batch.put(Family::Meta, FORK_KEY, fork.encode_to_vec());
 }
 
-/// Applies an entry that begins a lineage.
+/// Applies an entry that begins a lineage, and was proposed at a time.
 pub(crate) fn apply(
     group: &mut ApplyGroup<'_>,
     entry: &BeginLineage,
+    unix_ms: u64,
 ) -> Result<ApplyResponse, Error> {
     let follows_current = entry.is_fork || group.extension.lineage.id == entry.parent;
     if entry.id != 0 && follows_current {
+        epochs::begin_lineage(group, unix_ms);
         begin(group, entry)?;
     }
     Ok(ApplyResponse::Lineage(group.extension.lineage))
@@ -192,64 +186,14 @@ fn set_lineage(group: &mut ApplyGroup<'_>, id: u64, parent: u64) {
     group.put_record(KEY, lineage.encode_to_vec());
 }
 
-/// Skips all revisions that earlier lineages may have used, and compacts there, so that their watchers must list again.
+/// Jumps over all revisions that earlier lineages may have used, and compacts there, so that their watchers must list
+/// again.
 fn bump(group: &mut ApplyGroup<'_>, unix_ms: u64) -> Result<(), Error> {
-    let revision = bumped_revision(group.revision(), unix_ms);
+    let anchor = group.extension.epochs.record.anchor;
+    let revision = ceiling::jump_target(anchor, group.revision(), unix_ms);
     if revision > group.revision() {
         group.copy_changes(&[], revision)?;
         group.compact(revision)?;
     }
     Ok(())
-}
-
-/// Returns the revision at which a new lineage continues, derived from the time. No cluster averages 100,000 revisions
-/// per second over its life, so the result is above the revisions of every earlier lineage, whichever backup was
-/// restored.
-///
-/// If the clock is usable, the result must not run ahead of it, or a later lineage could begin at a lower revision.
-fn bumped_revision(revision: Revision, unix_ms: u64) -> Revision {
-    let revision_by_time = unix_ms
-        .saturating_sub(ORIGIN_UNIX_MS)
-        .saturating_mul(REVISIONS_PER_MS)
-        .min(HIGHEST_BY_TIME) as i64;
-
-    let bumped = if revision_by_time > revision.get() {
-        revision_by_time
-    } else {
-        revision.get().saturating_add(FALLBACK_BUMP)
-    };
-    Revision::new(bumped).unwrap_or(revision)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOW_MS: u64 = 1_800_000_000_000;
-    const NOW: i64 = 22_216_320_000_000;
-
-    fn after(revision: i64, unix_ms: u64) -> i64 {
-        bumped_revision(Revision::new(revision).unwrap(), unix_ms).get()
-    }
-
-    #[test]
-    fn a_later_lineage_begins_higher_whichever_backup_it_has() {
-        let first = after(7, NOW_MS);
-        let of_first = after(first + 500, NOW_MS + 1_000);
-        let of_first_again = after(first + 500, NOW_MS + 2_000);
-        let of_oldest = after(7, NOW_MS + 3_000);
-        assert_eq!(
-            [first, of_first, of_first_again, of_oldest],
-            [0, 1, 2, 3].map(|s| NOW + s * 100_000)
-        );
-    }
-
-    #[test]
-    fn revisions_rise_with_any_clock() {
-        assert_eq!(after(7, 0), 7 + FALLBACK_BUMP);
-        assert_eq!(after(7, 5), 7 + FALLBACK_BUMP);
-        assert_eq!(after(NOW, NOW_MS - 1), NOW + FALLBACK_BUMP);
-        assert_eq!(after(7, u64::MAX), 1 << 62);
-        assert_eq!(after(i64::MAX, u64::MAX), i64::MAX);
-    }
 }

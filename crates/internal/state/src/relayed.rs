@@ -8,8 +8,8 @@ use stentor_mvcc::engine::{Engine, Family};
 use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
-use crate::ApplyResponse;
 use crate::tables::ApplyGroup;
+use crate::{ApplyResponse, epochs};
 
 /// Key of the record that marks a relay. It has no value.
 pub(crate) const KEY: &[u8] = b"relay";
@@ -36,6 +36,10 @@ pub(crate) fn refuse(group: &ApplyGroup<'_>, op: &Op) -> Option<EtcdError> {
 pub(crate) fn apply(group: &mut ApplyGroup<'_>, relayed: &Relayed) -> Result<ApplyResponse, Error> {
     if !group.extension.is_relay {
         become_relay(group)?;
+    }
+
+    if let Some(of_source) = &relayed.epochs {
+        epochs::store(group, of_source.clone());
     }
 
     let newest = Revision::new(relayed.revision)

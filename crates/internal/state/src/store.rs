@@ -115,6 +115,16 @@ impl StateStore {
         self.mvcc.peek(|published| published.extension.version)
     }
 
+    /// Returns the id of the epoch in which a revision was created, or 0 if that is unknown.
+    pub fn epoch_of(&self, revision: Revision) -> u64 {
+        self.mvcc.peek(|published| {
+            if revision > published.view.revision() {
+                return 0;
+            }
+            published.extension.epoch_of(revision)
+        })
+    }
+
     /// Applies log entries in order, as one group: in a single batch with a single sync (if the store is responsible
     /// for durability), published together. `last` is the position of the last entry.
     ///

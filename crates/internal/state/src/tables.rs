@@ -5,15 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
-use stentor_mvcc::{Error, Extension, LeaseId};
+use stentor_mvcc::{Error, Extension, LeaseId, Skips};
 use stentor_proto::storagepb::{
-    ClockJumps, ForkRecord, FreezeRecord, JournalCursor, LineageRecord, Origin, Predecessor,
+    ClockJumps, EpochsRecord, ForkRecord, FreezeRecord, JournalCursor, LineageRecord, Origin,
+    Predecessor,
 };
 
 use crate::alarm::Alarms;
+use crate::epochs::Epochs;
 use crate::{
-    Auth, Leases, Members, alarm, auth, clock, freeze, journal, lease, lineage, member, origin,
-    predecessor, relayed, version,
+    Auth, Leases, Members, alarm, auth, clock, epochs, freeze, journal, lease, lineage, member,
+    origin, predecessor, relayed, version,
 };
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
@@ -26,6 +28,7 @@ pub struct Tables {
     pub(crate) members: Arc<Members>,
     pub(crate) auth: Arc<Auth>,
     pub(crate) clock: Arc<ClockJumps>,
+    pub(crate) epochs: Arc<Epochs>,
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
     pub(crate) lineage: LineageRecord,
@@ -78,6 +81,9 @@ impl Tables {
         if !self.clock.jumps.is_empty() {
             records.push((clock::KEY, self.clock.encode_to_vec()));
         }
+        if self.epochs.record != EpochsRecord::default() {
+            records.push((epochs::KEY, self.epochs.record.encode_to_vec()));
+        }
         if self.is_relay {
             records.push((relayed::KEY, Vec::new()));
         }
@@ -115,6 +121,7 @@ impl Extension for Tables {
             members: Arc::new(member::members(engine)?),
             auth: Arc::new(auth::load(engine)?),
             clock: Arc::new(load_record(engine, clock::KEY)?.unwrap_or_default()),
+            epochs: Epochs::new(load_record(engine, epochs::KEY)?.unwrap_or_default()),
             is_relay: relayed::load(engine)?,
             lineage: lineage::lineage(engine)?,
             origin: load_record(engine, origin::KEY)?,
@@ -128,6 +135,10 @@ impl Extension for Tables {
 
     fn has_lease(&self, lease: LeaseId) -> bool {
         self.is_relay || self.leases.get(lease).is_some()
+    }
+
+    fn skips(&self) -> &Skips {
+        &self.epochs.skips
     }
 }
 

@@ -10,12 +10,12 @@ use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::ApplyGroup;
 use crate::{
-    alarm, auth, clock, freeze, identity, journal, lease, lineage, member, origin, predecessor,
-    relayed,
+    alarm, auth, clock, epochs, freeze, identity, journal, lease, lineage, member, origin,
+    predecessor, relayed,
 };
 
 /// The highest cluster version that this program supports.
-pub const SUPPORTED: u32 = 1;
+pub const SUPPORTED: u32 = 2;
 
 /// Version of a new cluster, until all members have said which one they support.
 pub(crate) const FIRST: u32 = 1;
@@ -48,6 +48,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | predecessor::KEY
         | relayed::KEY
         | auth::STATE_KEY => Some(1),
+        epochs::KEY => Some(epochs::EPOCHS_VERSION),
         _ if FIRST_TABLES.iter().any(|prefix| key.starts_with(prefix)) => Some(1),
         _ => None,
     }

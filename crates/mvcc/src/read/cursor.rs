@@ -151,7 +151,7 @@ impl PairCursor {
 
     fn new(view: View, field: Field, selection: RangeSelection) -> PairCursor {
         let compacted = view.compacted().unwrap_or_default();
-        let revisions = view.revision().get().abs_diff(compacted.get());
+        let revisions = view.skips().count(compacted, view.revision());
         let estimated_records = view.index().keys().max(revisions).max(1);
         let pair_bytes = (view.logical_bytes() / estimated_records) as usize;
 

@@ -206,7 +206,7 @@ impl RangeSelection {
 
     /// Fails with `Canceled` if searching the index could exceed the work limit. A search can't be interrupted.
     pub(crate) fn check_work(&self, source: &impl ReadSource) -> Result<(), Error> {
-        let age = source.current().get().abs_diff(self.at.get());
+        let age = source.skips().count(self.at, source.current());
         // At an old revision, a lookup may have to walk through all later changes of a key, and a range may have to
         // skip any number of keys that didn't exist then.
         let keys = if age > 0 && !self.request.range_end.is_empty() {

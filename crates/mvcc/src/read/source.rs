@@ -7,11 +7,11 @@ use stentor_proto::{EtcdError, Revision};
 use super::state::PublishedState;
 use crate::engine::Engine;
 use crate::key_index::IndexView;
-use crate::{Attachments, ChangeId, Error, Record, work};
+use crate::{Attachments, ChangeId, Error, Record, Skips, work};
 
 /// A consistent state of the store.
 pub(crate) trait ReadSource {
-    /// Returns the published state. A source with changes of its own overrides the four methods below.
+    /// Returns the published state. A source with changes of its own overrides the five methods below.
     fn base(&self) -> &PublishedState;
 
     /// Returns the key index.
@@ -27,6 +27,11 @@ pub(crate) trait ReadSource {
     /// Returns the compacted revision; reads below it are refused. `None` if nothing was compacted.
     fn compacted(&self) -> Option<Revision> {
         self.base().compacted
+    }
+
+    /// Returns the revisions that the store has jumped over; reads at them are refused.
+    fn skips(&self) -> &Skips {
+        &self.base().skips
     }
 
     /// Returns the keys attached to leases.
@@ -50,7 +55,7 @@ pub(crate) trait ReadSource {
 
         if wanted > self.current() {
             Err(EtcdError::FutureRev)
-        } else if self.compacted().is_some_and(|compacted| wanted < compacted) {
+        } else if Some(wanted) < self.compacted() || self.skips().contains(wanted) {
             Err(EtcdError::Compacted)
         } else {
             Ok(wanted)

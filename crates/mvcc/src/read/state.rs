@@ -13,7 +13,7 @@ use crate::discarded::Discarded;
 use crate::engine::{Engine, Family, Read, WANT_NO_MORE_KEYS};
 use crate::key_index::IndexView;
 use crate::record::RecordParts;
-use crate::{Attachments, ChangeId, Error, LogPosition, Record, work};
+use crate::{Attachments, ChangeId, Error, LogPosition, Record, Skips, work};
 
 #[derive(Clone)]
 pub(crate) struct PublishedState {
@@ -26,6 +26,7 @@ pub(crate) struct PublishedState {
     pub(crate) attachments: Attachments,
     pub(crate) revision: Revision,
     pub(crate) compacted: Option<Revision>,
+    pub(crate) skips: Skips,
     /// Revision up to which all space of compactions was reclaimed.
     pub(crate) compaction_finished: Revision,
     /// Revision up to which some of that space may have been reclaimed.

@@ -12,7 +12,7 @@ use crate::checksum::Sums;
 use crate::engine::{Family, WANT_ALL_KEYS, WANT_NO_MORE_KEYS};
 use crate::key_index::IndexView;
 use crate::record::RecordParts;
-use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, work};
+use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, Skips, work};
 
 /// An immutable view of the store. Needs no locks. While it exists, compaction keeps everything it can read, so hold it
 /// for a request, not for the life of a connection.
@@ -47,6 +47,11 @@ impl View {
     /// -1.
     pub fn compacted(&self) -> Option<Revision> {
         self.state.compacted
+    }
+
+    /// Returns the revisions that the store has jumped over.
+    pub fn skips(&self) -> &Skips {
+        &self.state.skips
     }
 
     /// Returns the revision from which all changes, and the pairs that they replaced, are still in the engine, even if

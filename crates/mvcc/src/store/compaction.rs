@@ -128,8 +128,8 @@ impl Pace {
     }
 
     /// Returns the average cost of the revisions since reclaiming began; at least 1.
-    fn cost_per_revision(self, history_cost: u64, revision: Revision) -> u64 {
-        let revisions = revision.get().abs_diff(self.revision.get());
+    fn cost_per_revision(self, history_cost: u64, view: &View) -> u64 {
+        let revisions = view.skips().count(self.revision, view.revision());
         (history_cost.saturating_sub(self.begun_at) / revisions.max(1)).max(1)
     }
 }
@@ -293,7 +293,7 @@ impl<E: Extension> Store<E> {
         } else if target == compacted {
             CompactionLead::Behind
         } else {
-            let cost_per_revision = pace.cost_per_revision(self.history_cost(), view.revision());
+            let cost_per_revision = pace.cost_per_revision(self.history_cost(), &view);
             CompactionLead::Overtaken {
                 revisions: totals.cost.div_ceil(cost_per_revision),
             }

@@ -398,6 +398,7 @@ impl<E: Extension> Store<E> {
             attachments: group.attachments,
             revision: group.revision,
             compacted: group.compacted,
+            skips: group.extension.skips().clone(),
             compaction_finished: base.compaction_finished,
             compaction_begun: base.compaction_begun,
             discarded: base
@@ -411,6 +412,7 @@ impl<E: Extension> Store<E> {
             sums: group.sums,
             epoch,
         };
+        let skipped_to = state.skips.newest();
         self.publish(state, group.extension);
         writer.index = group.index;
         self.history_cost.fetch_add(cost, Ordering::Relaxed);
@@ -429,6 +431,7 @@ impl<E: Extension> Store<E> {
                 records: group.records.into(),
                 revision: group.revision,
                 compacted: group.compacted,
+                skipped_to,
                 oldest_known_revision: group.oldest_known_revision,
                 is_replacement: false,
                 large_deletes,
@@ -525,6 +528,7 @@ impl<E: Extension> Store<E> {
             records: Arc::new([]),
             revision: view.revision(),
             compacted: view.compacted(),
+            skipped_to: view.skips().newest(),
             oldest_known_revision: view.state().discarded.oldest_known_revision,
             is_replacement: true,
             large_deletes: Vec::new(),

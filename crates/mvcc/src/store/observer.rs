@@ -16,6 +16,8 @@ pub struct Commit {
     pub revision: Revision,
     /// The compacted revision: history below it is gone.
     pub compacted: Option<Revision>,
+    /// The revision to which the [newest skip](crate::Skips::newest) has led, or zero.
+    pub skipped_to: Revision,
     /// The last [break in history](crate::Group::break_history). Below it, a revision without records may have had changes.
     pub oldest_known_revision: Revision,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.

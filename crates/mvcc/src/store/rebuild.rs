@@ -13,7 +13,7 @@ use super::runs::{KeyRun, KeySorter, Merge, RunKey};
 use crate::checksum::Sums;
 use crate::engine::{Engine, Family};
 use crate::key_index::{Builder, KeyIndex, needed_changes};
-use crate::{Attachments, ChangeId, Error, LeaseId, ProgressLog, Record};
+use crate::{Attachments, ChangeId, Error, LeaseId, ProgressLog, Record, Skips};
 
 /// Size in bytes from which history is read by several threads.
 const PARALLEL_BYTES: u64 = 32 << 20;
@@ -35,6 +35,7 @@ pub(super) struct UnindexedStore<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) revision: Revision,
     pub(super) compacted: Option<Revision>,
+    pub(super) skips: &'a Skips,
     /// The index is compacted only up to here, since later deletes have no [tombstones](crate::discarded) on disk yet.
     pub(super) tombstones_until: Revision,
     /// See [`View::complete_from`](crate::View::complete_from).
@@ -152,8 +153,8 @@ impl UnindexedStore<'_> {
         let mut pieces = 1;
         let mut threads = 1;
         if self.logical_bytes >= PARALLEL_BYTES {
-            let revisions = self.revision.get() - after.unwrap_or_default().get();
-            pieces = revisions.clamp(1, PIECES);
+            let revisions = self.skips.count(after.unwrap_or_default(), self.revision);
+            pieces = revisions.cast_signed().clamp(1, PIECES);
             threads = thread::available_parallelism().map_or(1, usize::from);
         }
 
@@ -294,9 +295,12 @@ impl HistoryPass<'_> {
             return None;
         }
 
-        let after = self.after.unwrap_or_default().get();
-        let revisions_per_piece = (self.source.revision.get() - after) / self.pieces;
-        let revision = Revision::new(after + revisions_per_piece * piece)?;
+        let skips = self.source.skips;
+        let after = self.after.unwrap_or_default();
+        let revisions = skips.count(after, self.source.revision).cast_signed();
+        let revision = skips
+            .step(after, revisions / self.pieces * piece)
+            .max(after);
         Some(ChangeId::from(revision.next()).to_bytes())
     }
 

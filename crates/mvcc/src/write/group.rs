@@ -27,7 +27,7 @@ use crate::read::state::PublishedState;
 use crate::write::txn::{self, ChosenBranch, revision_header};
 use crate::{
     Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record,
-    View, check, meta, record, work,
+    Skips, View, check, meta, record, work,
 };
 
 /// Maximum size of a user's name in a record.
@@ -323,6 +323,8 @@ impl<E: Extension> Group<'_, E> {
 
     /// Makes history below `revision` unreadable. Returns the newest revision.
     ///
+    /// A [skipped](Skips) revision stands for the end of its skip, since the compacted revision must be readable.
+    ///
     /// # Errors
     /// Returns `Compacted` if this or a later revision was compacted already, and `FutureRev` if the store has not
     /// reached the revision.
@@ -337,7 +339,9 @@ impl<E: Extension> Group<'_, E> {
             return Err(EtcdError::FutureRev.into());
         }
 
-        self.compacted = Some(revision);
+        // A copy may know of a skip whose end it hasn't reached.
+        let readable = self.extension.skips().round_up(revision);
+        self.compacted = Some(readable.min(self.revision));
         Ok(self.revision)
     }
 
@@ -516,6 +520,7 @@ impl<E: Extension> Group<'_, E> {
                 index,
                 revision,
                 compacted,
+                skips: self.extension.skips().clone(),
                 ..PublishedState::clone(self.base)
             })
         });
@@ -747,6 +752,10 @@ impl<E: Extension> ReadSource for Group<'_, E> {
 
     fn index(&self) -> &IndexView {
         &self.index
+    }
+
+    fn skips(&self) -> &Skips {
+        self.extension.skips()
     }
 
     /// Returns the revision seen by reads of the current write: its own revision once it has made changes.

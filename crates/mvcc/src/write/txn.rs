@@ -288,7 +288,7 @@ fn check_range(source: &impl ReadSource, range: &RangeRequest) -> Result<(), Err
         revision if revision > source.current().get() => Err(EtcdError::FutureRev.into()),
         // This includes negative revisions, except for -1 in a store that was never compacted.
         revision if revision < compacted => Err(EtcdError::Compacted.into()),
-        _ => Ok(()),
+        revision => Ok(source.readable(revision).map(drop)?),
     }
 }
 

@@ -28,6 +28,14 @@ pub struct ResponseHeader {
         serde(skip_serializing_if = "crate::serialize::is_empty")
     )]
     pub raft_term: u64,
+    /// Stentor only. The epoch in which `revision` was created, or 0 if it is unknown; see `Introspection.Epochs`. Only set for
+    /// a range with `with_epoch`, and on a watch stream with the metadata `stentor-with-epoch`.
+    #[prost(fixed64, tag = "1000")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub epoch: u64,
 }
 /// Reads one key, or the keys of an interval, at one revision.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -60,6 +68,9 @@ pub struct RangeRequest {
     pub min_create_revision: i64,
     #[prost(int64, tag = "13")]
     pub max_create_revision: i64,
+    /// Stentor only; etcd ignores it. Set `ResponseHeader.epoch`. It has no effect in a transaction or in `RangeStream`.
+    #[prost(bool, tag = "1000")]
+    pub with_epoch: bool,
 }
 /// Nested message and enum types in `RangeRequest`.
 pub mod range_request {

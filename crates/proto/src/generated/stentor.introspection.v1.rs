@@ -916,6 +916,42 @@ pub struct OriginResponse {
     #[prost(int64, tag = "3")]
     pub predecessor_revision: i64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EpochsRequest {
+    /// leave out the epochs and skips that have ended before this revision
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EpochsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<
+        super::super::super::etcdserverpb::ResponseHeader,
+    >,
+    /// oldest first; each ends with the revision after which the next begins, and the last with that of the header
+    #[prost(message, repeated, tag = "2")]
+    pub epochs: ::prost::alloc::vec::Vec<Epoch>,
+    /// oldest first
+    #[prost(message, repeated, tag = "3")]
+    pub skips: ::prost::alloc::vec::Vec<Skip>,
+}
+/// A stretch of revisions that no copy of the store can continue under the same id.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Epoch {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// the last revision before it; the oldest epoch of a store also stands for all earlier revisions
+    #[prost(int64, tag = "2")]
+    pub after: i64,
+}
+/// A jump of the store's revision. The revisions between the two have never existed in this history.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Skip {
+    #[prost(int64, tag = "1")]
+    pub after: i64,
+    #[prost(int64, tag = "2")]
+    pub to: i64,
+}
 /// A user, whatever its password. One that is deleted and created again is another account.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Account {
@@ -1302,6 +1338,31 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the epochs of the store's history, as of a linearizable read. Any user may call it. A client that has seen
+        /// revision R under the epoch E has seen a part of this history exactly if E is listed, and hasn't ended before R.
+        pub async fn epochs(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EpochsRequest>,
+        ) -> std::result::Result<tonic::Response<super::EpochsResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Epochs",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Epochs"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns which of some ranges a user may read. The caller must be allowed to read all of them. Relays use this for
         /// watchers that have outlived their token.
         pub async fn read_access(
@@ -1402,6 +1463,12 @@ pub mod introspection_server {
             &self,
             request: tonic::Request<super::OriginRequest>,
         ) -> std::result::Result<tonic::Response<super::OriginResponse>, tonic::Status>;
+        /// Returns the epochs of the store's history, as of a linearizable read. Any user may call it. A client that has seen
+        /// revision R under the epoch E has seen a part of this history exactly if E is listed, and hasn't ended before R.
+        async fn epochs(
+            &self,
+            request: tonic::Request<super::EpochsRequest>,
+        ) -> std::result::Result<tonic::Response<super::EpochsResponse>, tonic::Status>;
         /// Returns which of some ranges a user may read. The caller must be allowed to read all of them. Relays use this for
         /// watchers that have outlived their token.
         async fn read_access(
@@ -1831,6 +1898,51 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OriginSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Epochs" => {
+                    #[allow(non_camel_case_types)]
+                    struct EpochsSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::EpochsRequest>
+                    for EpochsSvc<T> {
+                        type Response = super::EpochsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EpochsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::epochs(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EpochsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

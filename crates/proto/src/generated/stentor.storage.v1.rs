@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22, 23, 28, 29"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22, 23, 24, 28, 29"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -58,6 +58,8 @@ pub mod log_entry {
         BeginLineage(super::BeginLineage),
         #[prost(message, tag = "23")]
         Freeze(super::FreezeChange),
+        #[prost(message, tag = "24")]
+        BeginEpoch(super::BeginEpoch),
         #[prost(message, tag = "28")]
         ClockJump(super::ClockJump),
         /// never stored: members on a journal add it after the entries of each row
@@ -117,6 +119,42 @@ pub struct LineageRecord {
     /// revisions must be bumped when the lineage begins
     #[prost(bool, tag = "4")]
     pub needs_bump: bool,
+}
+/// Begins an epoch: a stretch of revisions that no copy of the store can continue under the same id.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginEpoch {
+    /// random, and never 0
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// nobody vouches that the store has the newest state, so skip the revisions that a lost future may have used
+    #[prost(bool, tag = "2")]
+    pub skips: bool,
+    /// on a journal: identifies the tables and the run of the database
+    #[prost(fixed64, tag = "3")]
+    pub database: u64,
+}
+/// A revision and its time, from which the highest revision that any copy of a store can have reached is computed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Anchor {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// milliseconds since 1970
+    #[prost(uint64, tag = "2")]
+    pub unix_ms: u64,
+}
+/// The most recent epochs and skips of a store, oldest first.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EpochsRecord {
+    #[prost(message, repeated, tag = "1")]
+    pub epochs: ::prost::alloc::vec::Vec<super::super::introspection::v1::Epoch>,
+    #[prost(message, repeated, tag = "2")]
+    pub skips: ::prost::alloc::vec::Vec<super::super::introspection::v1::Skip>,
+    /// missing until the first epoch begins
+    #[prost(message, optional, tag = "3")]
+    pub anchor: ::core::option::Option<Anchor>,
+    /// `BeginEpoch.database` of the last epoch of this lineage; otherwise 0
+    #[prost(fixed64, tag = "4")]
+    pub database: u64,
 }
 /// The first cluster from which a restored store descends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -192,6 +230,9 @@ pub struct Relayed {
     /// history below this revision becomes unreadable; 0 changes nothing
     #[prost(int64, tag = "3")]
     pub compacted: i64,
+    /// if set, replaces the store's epochs and skips; needs cluster version 2
+    #[prost(message, optional, tag = "4")]
+    pub epochs: ::core::option::Option<EpochsRecord>,
 }
 /// Change of users, roles or authentication, or a login. Contains password hashes, but no passwords.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

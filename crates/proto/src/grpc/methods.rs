@@ -109,6 +109,7 @@ pub static METHODS: &[GrpcMethod] = methods! {
         "Leases"      Unary User          Reads Serves ForwardLarge   ["introspection/leases"]
         "Queues"      Unary User          Reads Serves ForwardLarge   ["introspection/queues"]
         "Origin"      Unary Public        Reads Serves Forward        ["introspection/origin"]
+        "Epochs"      Unary User          Reads Serves Forward        ["introspection/epochs"]
         "ReadAccess"  Unary User          Reads Serves Forward        ["introspection/read-access"]
     }
     "stentor.history.v1.History" {

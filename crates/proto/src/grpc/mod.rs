@@ -17,6 +17,9 @@ pub const USER_METADATA: &str = "stentor-user-bin";
 /// Clients ignore the value.
 pub const SERVER_METADATA: &str = "stentor-server";
 
+/// Metadata key of a watch stream, with any value. The header of each response then names its epoch. etcd ignores it.
+pub const WITH_EPOCH_METADATA: &str = "stentor-with-epoch";
+
 /// Metadata key of a call of `Maintenance.Snapshot`, with any value. The member then sends a snapshot only once it has all
 /// writes that were acknowledged before the call. etcd ignores it.
 pub const CURRENT_METADATA: &str = "stentor-current";

@@ -1,13 +1,25 @@
 use crate::kv::{KeyValue, Revision};
 
 /// Result of a list: the pairs in key order, and their revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct Listing {
     pairs: Vec<KeyValue>,
     revision: Revision,
     /// Zero if unknown.
     cluster_id: u64,
+    /// An epoch whose history includes the revision; zero if unknown.
+    epoch: u64,
     has_more: bool,
+}
+
+/// Ignores the epoch, since two reads of the same revision may name different ones.
+impl PartialEq for Listing {
+    fn eq(&self, other: &Listing) -> bool {
+        self.revision == other.revision
+            && self.cluster_id == other.cluster_id
+            && self.has_more == other.has_more
+            && self.pairs == other.pairs
+    }
 }
 
 impl Listing {
@@ -16,12 +28,14 @@ impl Listing {
         pairs: Vec<KeyValue>,
         revision: Revision,
         cluster_id: u64,
+        epoch: u64,
         has_more: bool,
     ) -> Listing {
         Listing {
             pairs,
             revision,
             cluster_id,
+            epoch,
             has_more,
         }
     }
@@ -29,6 +43,11 @@ impl Listing {
     #[doc(hidden)]
     pub fn cluster_id(&self) -> u64 {
         self.cluster_id
+    }
+
+    #[doc(hidden)]
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// Returns the pairs in key order.

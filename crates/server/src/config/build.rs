@@ -118,6 +118,7 @@ fn node_settings(
         member_id: id(values, flags::MEMBER_ID)?,
         force_new_cluster: values.bool(flags::FORCE_NEW_CLUSTER),
         starts_afresh: false,
+        is_relay: false,
         supported_version: stentor_state::version::SUPPORTED,
         strict_reconfig_check: values.bool(flags::STRICT_RECONFIG_CHECK),
         max_learners: u32::try_from(values.uint(flags::MAX_LEARNERS)).unwrap_or(u32::MAX),

@@ -184,6 +184,7 @@ fn adapt_to_relay(config: &mut Config, values: &Values, relay: RelayConfig) {
         }
     }
 
+    config.node.is_relay = true;
     config.relay = Some(relay);
 }
 

@@ -107,6 +107,8 @@ impl LocalStoreDir {
             log: Arc::new(stentor_raft::log::memory::MemoryLogDisk::new()),
             received: Arc::new(received),
             archive: Arc::new(history::HistoryDir::of(&local_store)),
+            // A local store can't vouch for the journal.
+            boot_marker: Arc::new(std::sync::atomic::AtomicBool::default()),
         })
     }
 

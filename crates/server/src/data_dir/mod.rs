@@ -10,6 +10,7 @@
 //! to the file. So a store without a log can be left by an interrupted first start. Any other missing file was lost.
 
 mod aside;
+mod boot_marker;
 mod contents;
 mod copy;
 mod error;
@@ -48,6 +49,7 @@ use stentor_state::snapshot::{self, RestoreOptions};
 use tracing::{info, warn};
 
 pub(crate) use self::aside::lost_writes;
+use self::boot_marker::BootFile;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::copy::CopyDir;
 use self::error::InDirectory as _;
@@ -94,6 +96,7 @@ pub(crate) struct DataDir {
     member: PathBuf,
     log_path: PathBuf,
     log: SystemDisk,
+    boot_marker: Arc<BootFile>,
     lock: File,
 }
 
@@ -124,6 +127,7 @@ impl DataDir {
 
     fn lock_unchecked(path: &Path, log_path: &Path) -> Result<DataDir, DataDirError> {
         let lock = lock(path).in_directory(path)?;
+        let boot_marker = Arc::new(BootFile::check(path).in_directory(path)?);
         let member = path.join(MEMBER);
 
         create_private(log_path).in_directory(log_path)?;
@@ -137,6 +141,7 @@ impl DataDir {
             member,
             log_path: log_path.to_path_buf(),
             log,
+            boot_marker,
             lock,
         })
     }
@@ -251,6 +256,7 @@ impl DataDir {
             log: Arc::new(self.log.clone()),
             received: Arc::new(received),
             archive,
+            boot_marker: self.boot_marker.clone(),
         }
     }
 

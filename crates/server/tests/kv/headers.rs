@@ -20,6 +20,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
         member_id: 0xa1,
         revision,
         raft_term: 2,
+        epoch: 0,
     })
 }
 

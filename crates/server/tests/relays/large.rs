@@ -36,6 +36,7 @@ async fn copy_all_pairs(source: &TestMember, member: &TestMember) {
         revision,
         events,
         compacted: revision,
+        epochs: None,
     };
     member.node.writes.apply_relayed(copy).await.unwrap();
 }

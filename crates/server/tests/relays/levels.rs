@@ -229,6 +229,7 @@ async fn diverge(source: &TestMember, level: &Level) {
         revision,
         events,
         compacted: 0,
+        epochs: None,
     };
     level
         .relay

@@ -186,9 +186,8 @@ impl History {
         for (lineage, log) in logs.iter().enumerate() {
             let mut state = StoreAt::base(log, lineage);
             let mut before = state.pairs.clone();
-            for revision in log.base..=log.revision {
-                state.revision = revision;
-                for change in log.at(revision - 1) {
+            for revision in log.revisions() {
+                for change in log.at(std::mem::replace(&mut state.revision, revision)) {
                     change.apply(&mut before);
                 }
                 for change in log.at(revision) {

@@ -123,7 +123,7 @@ impl Seen {
             false => !self.has_lost_events(log, self.next()..cancel.compact_revision),
         };
         // A start at the first revision is always cancelled.
-        self.next() > 1 && is_served
+        self.next() > 1 && is_served && log.skip_over_watcher(self.next()).is_none()
     }
 
     /// Returns whether compacting these revisions discards a change of the range, or a previous pair that was requested.
@@ -370,7 +370,7 @@ impl Seen {
         let next = self.next();
 
         ensure!(
-            log.may_begin_at(at),
+            log.may_begin_at(at) || log.skip_over_watcher(next) == Some(at),
             "cancelled by a compaction at {at} that never happened"
         );
         ensure!(

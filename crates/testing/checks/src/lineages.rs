@@ -91,12 +91,15 @@ impl Lineages {
             Origin::Since(_) => {
                 let is_first = state == *pairs;
                 is_first
-                    || (revision + 1..=log.revision).any(|later| {
-                        log.at(later)
-                            .iter()
-                            .for_each(|change| change.apply(&mut state));
-                        state == *pairs
-                    })
+                    || log
+                        .revisions()
+                        .filter(|later| *later > revision)
+                        .any(|later| {
+                            log.at(later)
+                                .iter()
+                                .for_each(|change| change.apply(&mut state));
+                            state == *pairs
+                        })
             }
             Origin::Beyond(_) => pairs
                 .iter()

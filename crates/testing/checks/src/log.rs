@@ -85,6 +85,8 @@ impl Published {
 pub struct Log {
     /// Changes in the order of their revisions.
     pub changes: Vec<Change>,
+    /// The jumps of the revision, in order. Each leads from its start to its end, which is a revision without changes.
+    pub skips: Vec<Range<i64>>,
     /// When each revision after the base was first published.
     pub published_at: Vec<Duration>,
     /// Compactions that a member has published. A commit with several compactions publishes only its last one.
@@ -120,6 +122,7 @@ impl Log {
     pub fn after(base: i64) -> Log {
         Log {
             changes: Vec::new(),
+            skips: Vec::new(),
             published_at: Vec::new(),
             compactions: BTreeSet::new(),
             requested_compactions: BTreeSet::new(),
@@ -144,7 +147,9 @@ impl Log {
     /// Returns the part of the log after a revision.
     pub fn since(&self, base: i64) -> Log {
         let mut log = Log::with_pairs(base, self.pairs_at(base));
-        for revision in base + 1..=self.revision {
+        log.skips = self.skips.clone();
+        log.skips.retain(|skip| skip.start >= base);
+        for revision in self.revisions().filter(|revision| *revision > base) {
             log.begins.push(log.changes.len());
             log.changes.extend_from_slice(self.at(revision));
             log.published_at.extend(self.first_seen(revision));
@@ -156,6 +161,52 @@ impl Log {
         }
     }
 
+    /// Iterates over the revisions that can be read, from the base on.
+    pub fn revisions(&self) -> impl Iterator<Item = i64> {
+        std::iter::successors(Some(self.base), |revision| {
+            Some(self.round_up(revision + 1))
+        })
+        .take_while(|revision| *revision <= self.revision)
+    }
+
+    /// Returns the first revision from this one on that wasn't skipped.
+    pub fn round_up(&self, revision: i64) -> i64 {
+        self.skips
+            .iter()
+            .find(|skip| skip.start < revision && revision < skip.end)
+            .map_or(revision, |skip| skip.end)
+    }
+
+    /// If a skip must cancel a watcher that needs the revision `next`, returns the revision to report as compacted.
+    pub fn skip_over_watcher(&self, next: i64) -> Option<i64> {
+        self.skips
+            .iter()
+            .find(|skip| skip.start + 1 < next && next < skip.end)
+            .map(|skip| skip.end)
+    }
+
+    /// Records that a member has skipped revisions.
+    ///
+    /// # Errors
+    /// Another member has continued differently.
+    pub fn skip(&mut self, skip: Range<i64>, at: Duration) -> Result<(), String> {
+        if self.skips.contains(&skip) {
+            return Ok(());
+        }
+        if skip.start != self.revision {
+            return Err(format!(
+                "the revisions {skip:?} are skipped, but the log is at {}",
+                self.revision
+            ));
+        }
+
+        self.begins.push(self.changes.len());
+        self.published_at.push(at);
+        self.revision = skip.end;
+        self.skips.push(skip);
+        Ok(())
+    }
+
     /// The last compacted revision, or 0.
     pub fn compacted(&self) -> i64 {
         self.compactions.last().copied().unwrap_or_default()
@@ -163,8 +214,9 @@ impl Log {
 
     /// Returns whether a compaction at this revision may have succeeded, even if a later one was published in its place.
     pub fn may_have_compacted_at(&self, revision: i64) -> bool {
+        let mut requested = self.requested_compactions.iter();
         self.compactions.contains(&revision)
-            || self.requested_compactions.contains(&revision) && revision < self.compacted()
+            || revision < self.compacted() && requested.any(|at| self.round_up(*at) == revision)
     }
 
     /// Returns whether a compaction may have made this the first revision whose changes are all kept.
@@ -248,9 +300,15 @@ impl Log {
                 .unwrap_or(self.changes.len())
     }
 
-    /// Returns the number of revisions between the base and this one.
+    /// Returns the number of revisions between the base and this one, unless it was skipped.
     fn number(&self, revision: i64) -> Option<usize> {
-        usize::try_from(revision.checked_sub(self.base + 1)?).ok()
+        if self.round_up(revision) != revision {
+            return None;
+        }
+
+        let earlier_skips = self.skips.iter().filter(|skip| skip.end <= revision);
+        let skipped: i64 = earlier_skips.map(|skip| skip.end - skip.start - 1).sum();
+        usize::try_from(revision.checked_sub(self.base + 1 + skipped)?).ok()
     }
 
     /// Records that a member has published all changes of a revision.

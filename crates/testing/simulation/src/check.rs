@@ -58,6 +58,10 @@ pub(crate) fn check(
         (Some(first), _) => first,
     };
 
+    if lineages.of(start).skip_over_watcher(start).is_some() && !record.items.is_empty() {
+        return Err(format!("is served from the skipped revision {start}"));
+    }
+
     let selection = &record.options.selection;
     let mut checker =
         WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
@@ -128,7 +132,10 @@ fn check_end(
             let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();
             compact_revision.is_some_and(|compacted| {
                 let at = compacted.get();
-                let is_real = has_ended || lineages.of(at).may_have_compacted_at(at);
+                let log = lineages.of(at);
+                let is_real = has_ended
+                    || log.may_have_compacted_at(at)
+                    || log.skip_over_watcher(cursor) == Some(at);
                 is_real && cursor < at
             })
         }

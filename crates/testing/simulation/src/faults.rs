@@ -548,6 +548,7 @@ pub(crate) fn crash(sim: &mut Sim<'_>, world: &SimulatedWorld, member: usize, cr
         host.is_serving = false;
         if crash == Crash::Power {
             host.has_lost_power = true;
+            host.disks.reboot();
             host.disks.crash(&mut || random.next());
         }
     });

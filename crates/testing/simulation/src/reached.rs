@@ -85,6 +85,8 @@ reached! {
     /// Members that noticed their removal.
     removed_members,
     transfers,
+    /// Jumps of the revision for which no lineage began.
+    skips,
     stores_received,
     /// Received stores that could not be adopted before the member died.
     adoptions_failed,
@@ -130,6 +132,12 @@ reached! {
     rollback_read_errors,
     /// Times that all links between members were silent for a moment, in such runs.
     rollback_blackouts,
+    /// Times that all members restarted, and then rebooted one after the other, in such runs.
+    rollback_restarts,
+    /// Watchers of such runs that were cancelled as compacted, although they work like those of etcd's libraries.
+    rollback_cancellations,
+    /// Watches of our client that found another history, in such runs.
+    rollback_resets,
     /// Members that were killed while their cluster recovered from a rollback.
     rollback_crashes,
     rollback_reads,

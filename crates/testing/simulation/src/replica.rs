@@ -91,15 +91,13 @@ impl WorldState {
         let records = records
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| error.to_string())?;
-        records
-            .chunk_by(|a, b| a.id.revision == b.id.revision)
-            .try_for_each(|records| self.publish(records, view))
+        self.publish_after(published, &records, view)
     }
 
     fn check_commit(
         &mut self,
         host: usize,
-        mut last: i64,
+        last: i64,
         commit: &Commit,
         view: &StateView,
     ) -> Result<(), String> {
@@ -129,28 +127,55 @@ impl WorldState {
             self.begin_lineage(base.get(), view)?;
         }
 
-        let log = self.lineages.of(revision);
         // Changes before a lineage were either published in their own, or never committed.
-        last = last.max(log.base);
-        let base = log.base;
-        for records in commit
-            .records
-            .chunk_by(|a, b| a.id.revision == b.id.revision)
-        {
-            match records.first().map(|first| first.id.revision.get()) {
-                Some(next) if next <= base => continue,
-                Some(next) if next != last + 1 => {
-                    return Err(format!("revision {next} was applied after {last}"));
-                }
-                _ => last += 1,
+        let last = last.max(self.lineages.of(revision).base);
+        self.publish_after(last, &commit.records, view)
+    }
+
+    /// Records the changes and the skips that have taken a store from the revision `last` to that of its view.
+    fn publish_after(
+        &mut self,
+        mut last: i64,
+        records: &[Record],
+        view: &StateView,
+    ) -> Result<(), String> {
+        let base = self.lineages.of(last).base;
+        for records in records.chunk_by(|a, b| a.id.revision == b.id.revision) {
+            let next = records[0].id.revision.get();
+            if next <= base {
+                continue;
+            }
+
+            last = self.publish_skips(last, view)?;
+            if next != last + 1 {
+                return Err(format!("revision {next} was applied after {last}"));
             }
             self.publish(records, view)?;
+            last = next;
         }
 
-        if revision != last {
-            return Err(format!("it has skipped from revision {last} to {revision}"));
+        let last = self.publish_skips(last, view)?;
+        if view.revision().get() != last {
+            return Err(format!(
+                "it has jumped from revision {last} to {}",
+                view.revision()
+            ));
         }
         Ok(())
+    }
+
+    /// Records the skips that directly follow a revision, and returns the revision to which they lead.
+    fn publish_skips(&mut self, mut last: i64, view: &StateView) -> Result<i64, String> {
+        let from = Revision::new(last).unwrap_or_default();
+        for skip in view.epochs_from(from).skips {
+            if skip.after == last {
+                let log = self.lineages.of_mut(last);
+                self.reached.skips += u64::from(skip.to > log.revision);
+                log.skip(skip.after..skip.to, now())?;
+                last = skip.to;
+            }
+        }
+        Ok(last)
     }
 
     /// Records the changes that precede a new lineage in the same group of entries. Running members
@@ -167,6 +192,7 @@ impl WorldState {
             .chunk_by(|a, b| a.id.revision == b.id.revision)
         {
             if unpublished.contains(&records[0].id.revision.get()) {
+                self.publish_skips(self.lineages.of(base.get()).revision, view)?;
                 self.publish(records, view)?;
             }
         }

@@ -16,7 +16,7 @@ use stentor_conventions::harmless_bug;
 use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::history::{Archive, Archived};
 use stentor_mvcc::internal::LargeDeleteKeys;
-use stentor_mvcc::{ChangeId, Commit, Extension, Observer, Record, Store};
+use stentor_mvcc::{ChangeId, Commit, Extension, Observer, Record, Skips, Store};
 use stentor_proto::Revision;
 
 use crate::collections::span::Span;
@@ -119,6 +119,8 @@ pub struct Hub {
     tip: AtomicRevision,
     /// The compacted revision, or -1 if the store was never compacted.
     compacted: AtomicI64,
+    /// [`Commit::skipped_to`] of the newest commit. It changes before `announced` does.
+    skipped_to: AtomicRevision,
     /// The tips at the last two calls of [`Hub::begin_sample`], the older one first.
     sampled_tips: Mutex<Option<[Revision; 2]>>,
     scheduled_wakes: ScheduledWakes,
@@ -153,7 +155,9 @@ impl Hub {
                 revision: view.revision(),
                 compacted: view.compacted(),
             };
-            Hub::build(store.clone(), archive, tip, options)
+            let hub = Hub::build(store.clone(), archive, tip, options);
+            hub.skipped_to.store(view.skips().newest());
+            hub
         });
 
         if let Some(archive) = &hub.archive {
@@ -200,6 +204,7 @@ impl Hub {
             announced: AtomicRevision::new(tip.revision),
             tip: AtomicRevision::new(tip.revision),
             compacted: AtomicI64::new(tip.compacted.map_or(-1, Revision::get)),
+            skipped_to: AtomicRevision::new(Revision::ZERO),
             sampled_tips: Mutex::default(),
             scheduled_wakes: ScheduledWakes::default(),
             wakes: WakeQueue::default(),
@@ -222,6 +227,19 @@ impl Hub {
     /// Returns the newest revision.
     pub(crate) fn revision(&self) -> Revision {
         self.tip.load()
+    }
+
+    /// Returns a revision that changes with each skip, before [`Hub::revision`] does.
+    pub(crate) fn skipped_to(&self) -> Revision {
+        self.skipped_to.load()
+    }
+
+    /// Returns the revisions that the store has jumped over.
+    pub fn skips(&self) -> Skips {
+        let history = self.history.view();
+        history
+            .store()
+            .map_or_else(Skips::default, |view| view.skips().clone())
     }
 
     /// Counts watchers by state, and the bytes held for them. Visits every stream.
@@ -623,9 +641,9 @@ impl Hub {
         }
     }
 
-    /// Lets all streams run after a compaction. Idle watchers need a progress notification to resume above it (etcd
-    /// issue 20262).
-    fn wake_after_compaction(&self, streams: &Slab<Arc<SharedStream>>) {
+    /// Lets all streams run. After a compaction, idle watchers need a progress notification to resume above it (etcd
+    /// issue 20262). After a skip, those that wait for a skipped revision must be cancelled.
+    fn wake_all(&self, streams: &Slab<Arc<SharedStream>>) {
         for (_, stream) in streams {
             stream.inbox.signal();
         }
@@ -680,6 +698,11 @@ impl Observer for Hub {
             self.end_streams();
         }
 
+        let is_skip = self.skipped_to() != commit.skipped_to;
+        if is_skip {
+            self.skipped_to.store(commit.skipped_to);
+        }
+
         // 2. Announce the revision before looking at the filter. A new watcher enters the filter, and then reads the
         // announcement. So either we see the watcher, or it sees this revision and reads it itself. With either pair
         // swapped, both could miss (test `watchers_created_during_writes_miss_nothing`).
@@ -706,7 +729,7 @@ impl Observer for Hub {
                     stream.inbox.alert();
                 }
             }
-            Continuity::Directly if is_compaction => self.wake_after_compaction(&streams),
+            Continuity::Directly if is_compaction || is_skip => self.wake_all(&streams),
             // The queue waits for `responded`, so that waking doesn't delay the responses to the writes.
             Continuity::Directly => self.wakes.add(notified),
         }
@@ -936,6 +959,7 @@ mod tests {
             records: Arc::new([]),
             revision: hub.revision().previous(),
             compacted: None,
+            skipped_to: Revision::ZERO,
             oldest_known_revision: Revision::ZERO,
             is_replacement: false,
             large_deletes: Vec::new(),

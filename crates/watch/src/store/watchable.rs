@@ -182,7 +182,7 @@ impl WatchableStore {
 
         let found = view.range(&request).map_err(|error| self.error(error))?;
         let pairs = pairs_in(range, found.kvs);
-        Ok(Listing::new(pairs, revision, 0, found.more))
+        Ok(Listing::new(pairs, revision, 0, 0, found.more))
     }
 
     /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted

@@ -8,6 +8,7 @@ mod audit;
 mod compaction;
 mod delivery;
 mod gap;
+mod skips;
 mod source;
 
 use std::collections::HashSet;
@@ -68,6 +69,8 @@ pub(crate) struct Core {
     pub(super) output: ResponseOutput,
     /// The hub's tip at the previous step.
     tip: StoreRevisions,
+    /// The [`Hub::skipped_to`] for which the watchers were last checked.
+    skipped_to: Revision,
     pub(super) usage: StreamUsage,
     /// Version of the permissions against which all watchers were last checked.
     permissions_version: u64,
@@ -105,6 +108,7 @@ impl Core {
             encoder: EventEncoder::default(),
             output: ResponseOutput::default(),
             tip,
+            skipped_to: hub.skipped_to(),
             usage: StreamUsage::default(),
         }
     }
@@ -199,6 +203,9 @@ impl Core {
         };
         self.output.reply(Reply::Created { id, revision });
 
+        if let Some(first_valid) = self.refuse_skipped_start(start.from) {
+            return self.cancel_compacted(shared, id, first_valid);
+        }
         match self.decide_start(range, options, start.from, compacted) {
             GapDecision::AskSource(query) => self.make_remote(shared, key, start, query),
             GapDecision::Compacted => {
@@ -222,7 +229,10 @@ impl Core {
         announced: Revision,
     ) {
         // A stream sleeps while no change concerns it, so bring its matched revision up to date first.
-        if let Err(violation) = self.advance_matched(shared, self.hub.revisions()) {
+        let tip = self.hub.revisions();
+        if !self.has_unchecked_skip()
+            && let Err(violation) = self.advance_matched(shared, tip)
+        {
             self.output.fail_for(violation);
         }
         let matched = self.synced.matched();
@@ -534,7 +544,9 @@ impl Core {
             }
         }
 
-        if self.cancel_void_watchers(shared) == StepOutcome::Worked {
+        if self.cancel_skipped_watchers(shared) == StepOutcome::Worked
+            || self.cancel_void_watchers(shared) == StepOutcome::Worked
+        {
             return Poll::Ready(StepOutcome::Worked);
         }
 

@@ -119,6 +119,7 @@ impl GetArgs {
             max_mod_revision: self.max_mod_rev,
             min_create_revision: self.min_create_rev,
             max_create_revision: self.max_create_rev,
+            with_epoch: false,
         })
     }
 

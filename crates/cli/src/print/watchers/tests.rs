@@ -25,6 +25,7 @@ fn response() -> WatchersResponse {
             member_id: 2,
             revision: 1000,
             raft_term: 2,
+            epoch: 0,
         }),
         now_unix_ms: 1_700_000_090_000,
         totals: Some(Totals {

@@ -6,11 +6,13 @@ use stentor_conventions::{bug, harmless_bug};
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
 use stentor_proto::etcdserverpb::{
-    WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    ResponseHeader, WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use tokio::time::Instant;
 
+use crate::epochs::StoreState;
 use crate::keyspace::{Migration, revision};
+use crate::kv::ReadPoint;
 use crate::transport::{Backoff, Purpose, Random, RetryDelays, lengthened, spans};
 use crate::watch::buffer::WatchBuffer;
 use crate::watch::resume::create::{PendingCreates, WatcherRefusal, ping, refusal};
@@ -43,6 +45,8 @@ pub(crate) enum Action {
         key: Bytes,
         /// The revision to read, or zero for the newest. The result is the store's newest revision either way.
         at: Revision,
+        /// The points that the result must be able to check.
+        points: Vec<ReadPoint>,
     },
     /// The server refused this watcher because of its token or user. It has left the group, and after the pause it
     /// needs a stream with a new token.
@@ -630,17 +634,13 @@ impl WatcherGroup {
 
     /// Handles the result of a linearizable read. The watchers that waited for it are created, moved to another group,
     /// or ended if the store has lost their history.
-    pub(crate) fn handle_read_result(
-        &mut self,
-        number: u64,
-        store_revision: Revision,
-        cluster: u64,
-        now: Instant,
-    ) {
+    pub(crate) fn handle_read_result(&mut self, number: u64, store: &StoreState, now: Instant) {
         let Some(read) = self.pending_read.take_if(|read| read.number == number) else {
             return;
         };
         self.read_retry_delays.reset();
+
+        let cluster = store.header.cluster_id;
         // kine, which has no cluster id, has none of etcd's storage code.
         let may_lose_deletes = cluster != 0
             && matches!(&self.stream, StreamState::Open(stream) if stream.may_lose_deletes());
@@ -653,10 +653,10 @@ impl WatcherGroup {
             // The cluster comes first, since revisions of different clusters can't be compared.
             let checked = watcher
                 .check_cluster(cluster, self.migration)
-                .and_then(|()| watcher.accept_store_revision(store_revision));
+                .and_then(|()| watcher.accept_store(store));
             match checked {
                 Err(error) => self.end_watcher(id, error),
-                Ok(()) if watcher.classify_distance(store_revision) => self.remove_distant(id),
+                Ok(()) if watcher.classify_distance(store.revision()) => self.remove_distant(id),
                 Ok(()) if may_lose_deletes => watcher.request_compaction_check(),
                 Ok(()) => {}
             }
@@ -724,10 +724,8 @@ impl WatcherGroup {
 
         stream.creates.data_received(now);
         let header = response.header.unwrap_or_default();
-        let cluster = header.cluster_id;
-        let store_revision = revision(header.revision);
-        stream.cluster = stream.cluster.max(cluster);
-        stream.member_revision = stream.member_revision.max(store_revision);
+        stream.cluster = stream.cluster.max(header.cluster_id);
+        stream.member_revision = stream.member_revision.max(revision(header.revision));
 
         // Check for a create response first: a refusal has the same id as `ALL_WATCHERS`, and must take its request out
         // of the queue.
@@ -739,7 +737,7 @@ impl WatcherGroup {
             for watcher in self.watchers.values() {
                 watcher.forward_raw_response(&response);
             }
-            self.handle_stream_progress(store_revision, cluster, now);
+            self.handle_stream_progress(header, now);
         } else if let Some(&id) = stream.by_server_id.get(&response.watch_id) {
             // The id is unknown if the server sent the response before it processed the cancellation of the watcher.
             self.handle_watcher_response(id, response, now);
@@ -770,7 +768,7 @@ impl WatcherGroup {
             watcher.receive_gap(response)
         } else if response.events.is_empty() {
             watcher.forward_raw_response(&response);
-            let has_advanced = watcher.apply_progress(revision(header.revision));
+            let has_advanced = watcher.apply_progress(header);
             self.counters.progress_notifications += u64::from(has_advanced);
             Delivery::Done
         } else {
@@ -792,7 +790,7 @@ impl WatcherGroup {
     }
 
     /// Handles a requested progress notification, which is for all watchers of the stream.
-    fn handle_stream_progress(&mut self, store_revision: Revision, cluster: u64, now: Instant) {
+    fn handle_stream_progress(&mut self, header: ResponseHeader, now: Instant) {
         let StreamState::Open(stream) = &mut self.stream else {
             return;
         };
@@ -808,7 +806,7 @@ impl WatcherGroup {
         // that watcher. So find out how recent this notification is: if its revision is higher than the store's was at
         // a watcher's creation, it answers a request that was sent after that creation.
         for watcher in self.watchers.values() {
-            if let Some(requests) = watcher.requests_if_created_before(store_revision) {
+            if let Some(requests) = watcher.requests_if_created_before(revision(header.revision)) {
                 stream.progress.notified_after(requests);
             }
         }
@@ -816,11 +814,11 @@ impl WatcherGroup {
         // Advance the watchers that were certainly created before the notification was requested.
         let mut of_other_cluster = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            match watcher.check_cluster(cluster, self.migration) {
+            match watcher.check_cluster(header.cluster_id, self.migration) {
                 Err(error) => of_other_cluster.push((*id, error)),
                 Ok(()) if !is_trusted => {}
                 Ok(()) if watcher.is_covered_by(&stream.progress) => {
-                    let has_advanced = watcher.apply_progress(store_revision);
+                    let has_advanced = watcher.apply_progress(header);
                     self.counters.progress_notifications += u64::from(has_advanced);
                 }
                 Ok(()) => self.counters.early_notifications += 1,
@@ -983,12 +981,14 @@ impl WatcherGroup {
         // returns, which would look like lost history.
         let mut key = None;
         let mut watchers = Vec::new();
+        let mut points = Vec::new();
         let mut revisions_to_check = Vec::new();
         for (id, watcher) in &mut self.watchers {
             if watcher.phase == WatcherPhase::NeedsRead {
                 watcher.phase = WatcherPhase::Reading;
                 key.get_or_insert_with(|| watcher.readable_key());
                 watchers.push(*id);
+                points.extend(watcher.point());
                 revisions_to_check.extend(watcher.revision_to_check());
             }
         }
@@ -999,7 +999,12 @@ impl WatcherGroup {
         self.read_count += 1;
         let number = self.read_count;
         let at = revisions_to_check.into_iter().min().unwrap_or_default();
-        self.actions.push_back(Action::Read { number, key, at });
+        self.actions.push_back(Action::Read {
+            number,
+            key,
+            at,
+            points,
+        });
         self.pending_read = Some(RevisionRead {
             number,
             at,

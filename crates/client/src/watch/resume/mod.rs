@@ -11,7 +11,8 @@
 //! 2. Open a new stream, after a pause.
 //! 3. Read the store's revision, linearizably. A server accepts a watcher for a future revision, so after a restore from
 //!    a backup it would silently wait, and then deliver another history. The headers of the stream can't replace the
-//!    read: there, a member that lags looks the same as a store that has lost revisions.
+//!    read: there, a member that lags looks the same as a store that has lost revisions. Stentor also names its
+//!    [epoch](crate::epochs), which shows a loss even after the store has passed the cursor again.
 //! 4. Only then create each watcher at its cursor.
 //!
 //! Only complete revisions and trusted progress notifications move a cursor.

@@ -5,13 +5,15 @@ use stentor_conventions::bug;
 use stentor_conventions::invariants::Violation;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
-use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb;
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::epochs::StoreState;
 use crate::fault::OUTDATED_AUTH_DELAY;
 use crate::keyspace::{KnownCluster, Migration, Namespace, revision};
+use crate::kv::ReadPoint;
 use crate::transport::{Purpose, spans};
 use crate::watch::buffer::WatchBuffer;
 use crate::watch::resume::progress::ProgressSchedule;
@@ -28,6 +30,8 @@ pub(crate) struct Spec {
     pub(crate) start: StartPoint,
     /// Cluster in which `start` was determined, if known.
     pub(crate) cluster: KnownCluster,
+    /// An epoch whose history includes the revision before `start`; 0 if it is unknown.
+    pub(crate) epoch: u64,
     pub(crate) prev_kv: bool,
     pub(crate) skip_puts: bool,
     pub(crate) skip_deletes: bool,
@@ -51,6 +55,7 @@ impl Spec {
             range,
             start,
             cluster,
+            epoch: 0,
             prev_kv: false,
             skip_puts: false,
             skip_deletes: false,
@@ -120,6 +125,8 @@ pub(crate) struct Watcher {
     /// A revision that the store is known to have reached.
     seen_revision: Revision,
     cluster: KnownCluster,
+    /// An [epoch](crate::epochs) whose history includes all revisions below the cursor; 0 if it is unknown.
+    epoch: u64,
     pub(crate) phase: WatcherPhase,
     pub(crate) creation: Creation,
     pub(crate) compaction_check: CompactionCheck,
@@ -224,11 +231,13 @@ impl Watcher {
         };
         if let StartPoint::After(revision) = spec.start {
             buffer.set_start(revision);
+            buffer.set_epoch(spec.epoch);
         }
 
         Watcher {
             span: spans::watch(&spec.range),
             cluster: spec.cluster,
+            epoch: spec.epoch,
             distance: spec.first_distance(),
             spec,
             buffer,
@@ -347,9 +356,19 @@ impl Watcher {
         self.seen_revision
     }
 
-    /// Checks the store's revision from a linearizable read, and queues the watcher for creation. Fails if the store
-    /// has lost revisions that the watcher knows of.
-    pub(crate) fn accept_store_revision(&mut self, store_revision: Revision) -> Result<(), Error> {
+    /// Returns the point up to which the watcher has everything, unless it has no cursor yet.
+    pub(crate) fn point(&self) -> Option<ReadPoint> {
+        Some(ReadPoint {
+            revision: self.cursor?.previous(),
+            cluster: self.cluster,
+            epoch: self.epoch,
+        })
+    }
+
+    /// Checks the state of the store, and queues the watcher for creation. Fails if the store has lost revisions that
+    /// the watcher knows of.
+    pub(crate) fn accept_store(&mut self, store: &StoreState) -> Result<(), Error> {
+        let store_revision = store.revision();
         if store_revision < self.seen_revision {
             let text = format!(
                 "the store is at revision {store_revision}, but was at {} before",
@@ -358,11 +377,19 @@ impl Watcher {
             return Err(Error::history_reset(self.cluster.id(), text));
         }
 
+        if let Some(point) = self.point() {
+            store.check(point)?;
+        }
+
         // Fix the start of a watch from "now" before the first create request. If the server chose the start and the
         // stream broke before its response, the next request would start later, and miss the events in between.
         if self.cursor.is_none() {
             self.cursor = Some(store_revision.next());
             self.buffer.set_start(store_revision);
+        }
+
+        if self.epoch == 0 && self.cursor <= Some(store_revision.next()) {
+            self.set_epoch(store.header.epoch);
         }
 
         self.seen_revision = store_revision;
@@ -431,6 +458,10 @@ impl Watcher {
         }
 
         let mut copy = response.clone();
+        // etcd's headers have no epoch, and the program hasn't asked for one.
+        if let Some(header) = &mut copy.header {
+            header.epoch = 0;
+        }
         copy.events
             .retain(|event| revision_of(event) >= self.cursor);
 
@@ -477,6 +508,7 @@ impl Watcher {
             ));
         };
 
+        let epoch = response.header.unwrap_or_default().epoch;
         let mut complete = CompleteRevisions::default();
         for event in response.events {
             let Some(event_revision) = revision_of(&event) else {
@@ -514,7 +546,7 @@ impl Watcher {
             return Delivery::Overflow;
         }
 
-        self.deliver(complete);
+        self.deliver(complete, epoch);
         Delivery::Done
     }
 
@@ -539,7 +571,7 @@ impl Watcher {
                 self.buffer.push_gap(WatchItem::NetChanges(events), bytes);
             }
             GapPart::End => {
-                self.apply_progress(revision(response.header.unwrap_or_default().revision));
+                self.apply_progress(response.header.unwrap_or_default());
             }
             GapPart::None => return Delivery::Invalid("an unknown part of a gap"),
         }
@@ -547,12 +579,12 @@ impl Watcher {
     }
 
     /// Moves complete revisions into the buffer, and the cursor past them.
-    fn deliver(&mut self, complete: CompleteRevisions) {
+    fn deliver(&mut self, complete: CompleteRevisions, epoch: u64) {
         let Some(last) = complete.last else { return };
 
         // The cursor follows the events. The header's revision can be ahead of events that are still to come, and
         // resuming there would lose the rest of a replay (gazette/core issue 337).
-        self.advance_cursor_past(last);
+        self.advance_cursor_past(last, epoch);
 
         if complete.events.is_empty() {
             // All events were filtered out, but the watch's position still advances.
@@ -570,9 +602,11 @@ impl Watcher {
         self.spec.range.contains(event.kv().key()).then_some(event)
     }
 
-    /// Records that the server has delivered everything up to `revision`. The cursor never moves backwards, or past a
-    /// future start. Returns true if it moved.
-    pub(crate) fn apply_progress(&mut self, revision: Revision) -> bool {
+    /// Records that the server has delivered everything up to the revision of a header. The cursor never moves
+    /// backwards, or past a future start. Returns true if it moved.
+    pub(crate) fn apply_progress(&mut self, header: ResponseHeader) -> bool {
+        let revision = revision(header.revision);
+
         // Moving past a partial revision would make its remaining events look like repetitions.
         let has_partial_revision = self.partial.revision != Revision::ZERO;
         if has_partial_revision || !self.is_active() {
@@ -585,7 +619,7 @@ impl Watcher {
             return false;
         }
 
-        self.advance_cursor_past(revision);
+        self.advance_cursor_past(revision, header.epoch);
         self.buffer.progress(revision);
         true
     }
@@ -607,7 +641,16 @@ impl Watcher {
         progress.is_notified_after(self.creation.requests)
     }
 
-    fn advance_cursor_past(&mut self, revision: Revision) {
+    fn set_epoch(&mut self, epoch: u64) {
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            self.buffer.set_epoch(epoch);
+        }
+    }
+
+    /// Moves the cursor because of a response that has named `epoch`. Call it before queueing that response's items.
+    fn advance_cursor_past(&mut self, revision: Revision, epoch: u64) {
+        self.set_epoch(epoch);
         // Resuming at `revision` itself would deliver its events twice (etcd issue 15248).
         self.cursor = Some(revision.next());
         self.stalled_streams = 0;

@@ -277,6 +277,7 @@ impl Postgres {
 
         Ok(Response {
             server: get_u64(row, "server")?,
+            tables: get::<i64>(row, "tables")?.cast_unsigned(),
             head,
             has_appended: get(row, "has_appended")?,
             rows: Vec::new(),

@@ -96,7 +96,10 @@ pub(crate) const EXCHANGE: &str = concat!(
     )
     SELECT EXISTS (SELECT FROM updated) OR EXISTS (SELECT FROM inserted) AS is_stored, ",
     server!(),
-    " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, statuses, has_appended,
+    " AS server, hashtextextended(coalesce(pg_relation_filepath('stentor_heads'), ''), ",
+    server!(),
+    ") AS tables,
+        current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, statuses, has_appended,
         $10 AND EXISTS (SELECT FROM stentor_messages WHERE cluster = $1 AND member = $2) AS has_messages,
         label, position, checksum, is_lost, disagreements,
         snapshot_id, snapshot_position, snapshot_checksum, snapshot_chunks, snapshot_summary

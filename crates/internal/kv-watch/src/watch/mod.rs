@@ -26,9 +26,9 @@ use http::{HeaderValue, Request, Response};
 use prometheus_client::metrics::counter::Counter;
 use stentor_node::{FairThreads, Integrity, LocalState, Node};
 use stentor_proto::EtcdError;
-use stentor_proto::grpc::SERVER_METADATA;
+use stentor_proto::grpc::{SERVER_METADATA, WITH_EPOCH_METADATA};
 use stentor_transport::{Idle, MemoryAccount};
-use stentor_watch::engine::{Hub, RelaySource, StreamOptions, WatchStream};
+use stentor_watch::engine::{HeaderFn, Hub, RelaySource, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -70,6 +70,8 @@ pub struct WatchService {
     readers: FairThreads,
     history_reads: Counter,
     options: StreamOptions,
+    /// Replaces the header of `options` for clients that ask for epochs.
+    header_with_epoch: HeaderFn,
     progress_interval: Duration,
     stop: CancellationToken,
 }
@@ -90,6 +92,7 @@ impl WatchService {
             fragment_bytes: settings.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
+        let for_epochs = node.local.clone();
         let cores = available_parallelism().map_or(1, usize::from);
 
         WatchService {
@@ -99,6 +102,7 @@ impl WatchService {
             readers: FairThreads::new(READERS_PER_CORE * cores),
             history_reads,
             options,
+            header_with_epoch: Arc::new(move |revision| for_epochs.header_with_epoch(revision)),
             progress_interval: settings.progress_interval,
             stop,
         }
@@ -146,13 +150,16 @@ impl WatchService {
         let now = (self.local.environment.wall_unix_ms)();
         let label = StreamLabel::of(&request, now).text();
         let source = request.extensions().get::<Arc<dyn RelaySource>>().cloned();
-        let options = StreamOptions {
+        let mut options = StreamOptions {
             label: Some(label),
             authority: Arc::new(authority),
             source,
             created_revision: libraries::created_revision(request.headers()),
             ..self.options.clone()
         };
+        if request.headers().contains_key(WITH_EPOCH_METADATA) {
+            options.header = self.header_with_epoch.clone();
+        }
         let stream = WatchStream::open(&self.hub, options);
 
         let account = request.extensions().get::<MemoryAccount>();

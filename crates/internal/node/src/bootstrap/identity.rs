@@ -10,6 +10,7 @@ use tracing::warn;
 use super::ids::{cluster_id, founders, member_id, origin_of_file, restore_id, restored_token};
 use super::lineage::new_lineage_id;
 use crate::environment::Environment;
+use crate::local_state::LocalState;
 use crate::settings::NodeSettings;
 
 /// Position that precedes a new log, as if the first term had contained one entry. etcd starts in the same way, and
@@ -328,6 +329,16 @@ pub(crate) fn own_record(settings: &NodeSettings, id: u64) -> MemberRecord {
         client_urls: url_strings(&settings.advertise_client_urls),
         version: settings.supported_version,
         ..MemberRecord::default()
+    }
+}
+
+/// Returns what a running member publishes about itself.
+pub(crate) fn announcement(local: &LocalState) -> MemberRecord {
+    MemberRecord {
+        peer_urls: Vec::new(),
+        // An applied entry is both committed and durable in this member's log.
+        durable_index: local.view().applied().index,
+        ..own_record(&local.settings, local.id())
     }
 }
 

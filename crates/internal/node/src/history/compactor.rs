@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_conventions::bug;
-use stentor_mvcc::CompactionStep;
 use stentor_mvcc::internal::{CompactionLead, ProgressLog};
+use stentor_mvcc::{CompactionStep, Skips};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;
@@ -321,7 +321,8 @@ impl Compactor {
         loop {
             ticks.tick().await;
             let view = self.local.view();
-            let Some(revision) = policy.due_revision(view.revision(), Instant::now()) else {
+            let Some(revision) = policy.due_revision(view.revision(), view.skips(), Instant::now())
+            else {
                 continue;
             };
 
@@ -425,11 +426,11 @@ impl CompactionPolicy {
     ///
     /// A periodic compaction stays due until [`Self::record_compaction`] is called, so a failed one is
     /// retried.
-    fn due_revision(&mut self, current: Revision, now: Instant) -> Option<Revision> {
+    fn due_revision(&mut self, current: Revision, skips: &Skips, now: Instant) -> Option<Revision> {
         match self {
             CompactionPolicy::Revisions { keep } => {
                 let keep = i64::try_from(*keep).unwrap_or(i64::MAX);
-                Revision::new(current.get() - keep).filter(|revision| *revision > Revision::ZERO)
+                Some(skips.step(current, -keep)).filter(|revision| *revision > Revision::ZERO)
             }
             CompactionPolicy::Periodic {
                 retention,
@@ -480,6 +481,8 @@ impl CompactionPolicy {
 
 #[cfg(test)]
 mod tests {
+    use stentor_proto::introspectionpb::Skip;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -490,8 +493,11 @@ mod tests {
         for check in 0..200i64 {
             // The policy is checked every six minutes, with ten revisions in between.
             let now = start + Duration::from_secs(360) * check as u32;
-            if let Some(revision) = policy.due_revision(Revision::new(1 + 10 * check).unwrap(), now)
-            {
+            if let Some(revision) = policy.due_revision(
+                Revision::new(1 + 10 * check).unwrap(),
+                &Skips::default(),
+                now,
+            ) {
                 compactions.push((check, revision.get()));
                 policy.record_compaction(now);
             }
@@ -516,7 +522,7 @@ mod tests {
             for (policy, leads, later) in [(&mut first, leads, 0), (&mut second, !leads, 30)] {
                 let now = now + Duration::from_secs(later);
                 let current = Revision::new(1 + 60 * check + later as i64).unwrap();
-                match policy.due_revision(current, now) {
+                match policy.due_revision(current, &Skips::default(), now) {
                     Some(revision) if leads => {
                         compacted = revision;
                         compactions.push((check, revision.get()));
@@ -537,13 +543,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn revision_based_compaction_keeps_the_configured_number() {
         let mut policy = CompactionPolicy::Revisions { keep: 100 };
-        assert_eq!(
-            policy.due_revision(Revision::new(100).unwrap(), Instant::now()),
-            None
-        );
-        assert_eq!(
-            policy.due_revision(Revision::new(150).unwrap(), Instant::now()),
-            Revision::new(50)
-        );
+        let skips = Skips::new(&[Skip {
+            after: 160,
+            to: 5_000,
+        }]);
+
+        for (current, due) in [
+            (100, None),
+            (150, Some(50)),
+            (5_000, Some(60)),
+            (5_100, Some(160)),
+            (5_101, Some(5_001)),
+        ] {
+            let found =
+                policy.due_revision(Revision::new(current).unwrap(), &skips, Instant::now());
+            assert_eq!(found.map(Revision::get), due, "{current}");
+        }
     }
 }

@@ -26,6 +26,7 @@ use crate::admission::Backpressure;
 use crate::environment::Environment;
 use crate::metrics::NodeMetrics;
 use crate::settings::NodeSettings;
+use crate::storage::Vouching;
 
 /// What a relay knows about its source. The member passes it on to its clients.
 pub trait SourceStatus: Send + Sync {
@@ -56,6 +57,7 @@ pub struct LocalState {
     /// Boxed, because it changes with every write and must not share a cache line with fields that all calls read.
     pub(crate) progress: Box<LogProgress>,
     pub(crate) health: WriteHealth,
+    pub(crate) vouching: Vouching,
     pub(crate) lineage_status: watch::Sender<LineageStatus>,
     /// Cancelled when the store or another member reports that this one was removed. That never happens on a journal.
     pub(crate) removed: CancellationToken,
@@ -76,6 +78,7 @@ impl LocalState {
     pub(crate) fn new(
         store: Arc<StateStore>,
         identity: Identity,
+        vouching: Vouching,
         settings: NodeSettings,
         mut environment: Environment,
         metrics: NodeMetrics,
@@ -98,6 +101,7 @@ impl LocalState {
             raft_status,
             progress,
             health: WriteHealth::default(),
+            vouching,
             lineage_status: watch::Sender::default(),
             removed: CancellationToken::new(),
             source: OnceLock::new(),
@@ -244,6 +248,14 @@ impl LocalState {
         }
     }
 
+    /// Like [`LocalState::header`], for a client that has asked for the epoch.
+    pub fn header_with_epoch(&self, revision: Revision) -> ResponseHeader {
+        ResponseHeader {
+            epoch: self.store.epoch_of(revision),
+            ..self.header(revision)
+        }
+    }
+
     /// Returns a response header with the current revision of this member.
     pub fn current_header(&self) -> ResponseHeader {
         self.header(self.view().revision())
@@ -256,6 +268,7 @@ impl LocalState {
             member_id: self.identity.member_id,
             revision: 0,
             raft_term: self.header_term(),
+            epoch: 0,
         }
     }
 

@@ -95,6 +95,8 @@ impl Membership {
             }
             sleep(RETRY_DELAY).await;
         }
+        // A member that has others has published itself, and that entry follows the leader's epoch.
+        self.local.vouching.begin();
 
         let mut published_revision = self.local.view().revision();
         loop {
@@ -129,7 +131,9 @@ impl Membership {
         // A changed durable index alone is no reason to publish, so the comparison ignores it.
         let current_record = MemberRecord {
             durable_index: stored_record.durable_index,
-            ..self.own_record(stored_record)
+            peer_urls: stored_record.peer_urls.clone(),
+            is_learner: stored_record.is_learner,
+            ..bootstrap::announcement(&self.local)
         };
         let has_restarted = bootstrap::has_started(stored_record) && members.iter().count() > 1;
         let may_raise_version = members.common_version() > store.version();
@@ -182,33 +186,13 @@ impl Membership {
 
     /// Writes this member's record to the log. Unless `lineage_id` is 0, it also proposes that id for the lineage.
     async fn publish_now(&self, lineage_id: u64) -> Result<(), ProposeError> {
-        let record = self.own_record(&MemberRecord {
-            id: self.local.id(),
-            ..MemberRecord::default()
-        });
+        let record = bootstrap::announcement(&self.local);
         let change = MemberChange {
             change: Some(Change::Publish(record)),
             lineage_id,
             ..MemberChange::default()
         };
         self.change_members(&Caller::Member, change).await.map(drop)
-    }
-
-    /// Returns the record of this member with everything that it publishes.
-    fn own_record(&self, base: &MemberRecord) -> MemberRecord {
-        let settings = &self.local.settings;
-        MemberRecord {
-            name: settings.name.clone(),
-            client_urls: settings
-                .advertise_client_urls
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            version: settings.supported_version,
-            // An applied entry is both committed and durable in this member's log.
-            durable_index: self.local.view().applied().index,
-            ..base.clone()
-        }
     }
 
     /// Adds a member. Returns the new member and all members afterwards.

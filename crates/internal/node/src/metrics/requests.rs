@@ -59,6 +59,7 @@ impl RequestKind {
             | Op::Auth(_)
             | Op::Freeze(_)
             | Op::Relayed(_)
+            | Op::BeginEpoch(_)
             | Op::BeginLineage(_) => return None,
         })
     }

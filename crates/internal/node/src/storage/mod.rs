@@ -5,9 +5,12 @@
 mod fork;
 mod open;
 mod received_store;
+mod vouching;
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use stentor_mvcc::engine::memory::MemoryEngine;
@@ -19,6 +22,7 @@ use stentor_raft::log::memory::Clear;
 pub use self::open::diagnose;
 pub(crate) use self::open::{OpenedStorage, open, open_store};
 pub(crate) use self::received_store::ReceivedStore;
+pub(crate) use self::vouching::Vouching;
 use crate::bootstrap::{self, KeptLog, Remembered};
 
 /// The parts of a member's data. They belong together: never open one of them without the others, and never combine
@@ -33,6 +37,32 @@ pub struct Storage {
     pub received: Arc<dyn Received>,
     /// Storage for compacted history.
     pub archive: Arc<dyn ArchiveDisk>,
+    /// Tells whether the store and the log can be an older copy.
+    pub boot_marker: Arc<dyn BootMarker>,
+}
+
+/// A note that a member's files were current at some time in this boot of the machine. It outlasts a crash of the
+/// process, but neither a reboot nor a replacement of the files. See docs/design/rollbacks.md.
+pub trait BootMarker: Send + Sync {
+    /// Returns whether the note is there.
+    fn is_set(&self) -> bool;
+
+    /// Leaves the note.
+    ///
+    /// # Errors
+    /// Returns an error if it can't be written.
+    fn set(&self) -> io::Result<()>;
+}
+
+impl BootMarker for AtomicBool {
+    fn is_set(&self) -> bool {
+        self.load(Ordering::Relaxed)
+    }
+
+    fn set(&self) -> io::Result<()> {
+        self.store(true, Ordering::Relaxed);
+        Ok(())
+    }
 }
 
 /// Storage for a store that another member sends. The received store replaces the current one only after the log was
@@ -87,6 +117,7 @@ pub struct Disks {
     log: Arc<dyn Clear>,
     /// Disk of compacted history.
     pub archive: MemoryDisk,
+    boot_marker: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
@@ -120,6 +151,7 @@ impl Disks {
             engine: Arc::new(Mutex::new(engines)),
             log,
             archive: MemoryDisk::default(),
+            boot_marker: Arc::default(),
         }
     }
 
@@ -144,6 +176,7 @@ impl Disks {
             log: self.log.clone(),
             received: Arc::new(self.clone()),
             archive: Arc::new(self.archive.clone()),
+            boot_marker: self.boot_marker.clone(),
         })
     }
 
@@ -178,6 +211,16 @@ impl Disks {
         let _ = self.archive.remove();
         *self.engine.lock() = Engines::default();
         self.log.clear();
+    }
+
+    /// Returns the marker that [`Disks::reboot`] removes. Disks that are [combined](Disks::of) anew begin without it.
+    pub fn boot_marker(&self) -> &dyn BootMarker {
+        &*self.boot_marker
+    }
+
+    /// Simulates a reboot of the machine, after which the member can't rule out that the disks are an older copy.
+    pub fn reboot(&self) {
+        self.boot_marker.store(false, Ordering::Relaxed);
     }
 
     /// Simulates the end of the process. Everything written to the store is kept, and remaining tasks can't write to it

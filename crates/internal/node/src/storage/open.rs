@@ -10,7 +10,7 @@ use stentor_raft::log::{self, Log};
 use stentor_state::{Members, StateStore};
 
 use super::fork::fork_if_needed;
-use super::{Received, Storage};
+use super::{Received, Storage, Vouching};
 use crate::bootstrap::{self, Joined};
 use crate::environment::Environment;
 use crate::error::{Damage, StartError};
@@ -22,6 +22,7 @@ pub(crate) struct OpenedStorage {
     pub(crate) identity: Identity,
     pub(crate) received: Arc<dyn Received>,
     pub(crate) archive: Arc<dyn ArchiveDisk>,
+    pub(crate) vouching: Vouching,
 }
 
 /// Opens the store and the log, and records that they belong together. Forks the cluster if that is demanded.
@@ -54,9 +55,15 @@ pub(crate) fn open(
         Some(log) => log,
         None => Log::create(storage.log.clone(), store.view().applied(), log_options)?,
     };
+    let vouching = Vouching::resume(storage.boot_marker.clone());
     if identity.log_id.is_none() {
         identity.log_id = Some(log.id());
         store.set_identity(&identity)?;
+
+        // With a new log, a member has acknowledged nothing, or has a minimum vote position that makes up for it.
+        if kept_log.is_none() {
+            vouching.begin();
+        }
     }
 
     fork_if_needed(&store, &log, &mut identity, settings, environment)?;
@@ -66,6 +73,7 @@ pub(crate) fn open(
         identity,
         received: storage.received.clone(),
         archive: storage.archive.clone(),
+        vouching,
     };
     Ok((opened, log))
 }

@@ -547,7 +547,8 @@ impl Replica {
         }
     }
 
-    fn is_leader(&self) -> bool {
+    /// Returns whether this member leads. Unlike [`Replica::status`], this doesn't wait for [`Replica::advance`].
+    pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 

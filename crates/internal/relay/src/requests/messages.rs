@@ -132,6 +132,7 @@ mod tests {
             member_id: u64::MAX,
             revision: 7,
             raft_term: u64::MAX,
+            epoch: 0,
         };
         let pair = KeyValue {
             value: vec![1; 300].into(),

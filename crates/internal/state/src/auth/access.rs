@@ -68,6 +68,7 @@ impl<'a> AccessRequest<'a> {
             | Op::Auth(_)
             | Op::Relayed(_)
             | Op::BeginLineage(_)
+            | Op::BeginEpoch(_)
             | Op::ClockJump(_)
             | Op::JournalCursor(_) => AccessRequest::Administration,
         }

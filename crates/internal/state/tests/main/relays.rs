@@ -122,6 +122,7 @@ fn copy(relay: &StateStore, events: Vec<Event>, revision: i64, compacted: i64) {
             revision,
             events,
             compacted,
+            epochs: None,
         }))
         .unwrap();
     assert_eq!(response, ApplyResponse::Relayed(relay.view().revision()));

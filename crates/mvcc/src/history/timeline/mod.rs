@@ -112,9 +112,17 @@ impl<'a> Timeline<'a> {
 
     /// Returns whether the store jumped over a revision, as it does after a restore.
     ///
-    /// A skipped revision has no changes. The target of a jump has none either, but it is followed by a revision that
-    /// has.
+    /// The store doesn't record the jump of a restore, so this is inferred. A skipped revision has no changes. The
+    /// target of a jump has none either, but it is followed by a revision that has, or by a recorded skip.
     fn is_skipped(&self, revision: Revision) -> Result<bool, Error> {
+        let skips = self.view.skips();
+        if skips.contains(revision) {
+            return Ok(true);
+        }
+        if skips.lead_to(revision) || skips.contains(revision.next()) {
+            return Ok(false);
+        }
+
         let is_inside = revision > self.oldest_revision() && revision < self.newest();
         Ok(is_inside && !self.has_changes(revision)? && !self.has_changes(revision.next())?)
     }

@@ -103,8 +103,10 @@ impl Timeline<'_> {
         // An oldest revision without a timestamp comes from a restore or an import, so it may be newer than the time.
         let is_timeless =
             revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
-        // If skipped revisions follow, the time may belong to writes that were lost.
-        let precedes_skipped = self.is_skipped(revision.next())?;
+        // If a restore follows, the time may belong to writes that were lost. A mere skip is no sign of that, since it
+        // follows any reboot of a single server.
+        let next = revision.next();
+        let precedes_skipped = self.is_skipped(next)? && !self.view.skips().contains(next);
         let mut is_reliable = trusted.is_some() && !is_timeless && !precedes_skipped;
         // The user may have copied the time from a revision that was stamped by a wrong clock.
         for other in eras.iter().filter(|other| !other.is_trusted) {

@@ -258,7 +258,7 @@ impl<'a> RowSizes<'a> {
 fn affordable_reads(view: &View, attempt: (u64, u64)) -> u64 {
     let (max_versions, max_bytes) = attempt;
     let compacted = view.compacted().unwrap_or_default();
-    let revisions = view.revision().get().abs_diff(compacted.get());
+    let revisions = view.skips().count(compacted, view.revision());
     let typical_bytes = view.counted_bytes() / (view.index().keys() + revisions).max(1);
     max_versions.min(max_bytes / typical_bytes.max(1))
 }

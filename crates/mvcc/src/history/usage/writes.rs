@@ -64,13 +64,12 @@ impl RecentWrites {
         jumps: &[ClockJump],
     ) -> Result<RecentWrites, Error> {
         let window = RateWindow::find(view, now_unix_ms, jumps)?;
-        let revisions = view.revision().get().abs_diff(window.start.get());
+        let revisions = view.skips().count(window.start, view.revision());
         let mut is_estimate = window.is_estimate || revisions > MAX_REVISIONS;
 
         let mut keys = Vec::new();
-        let sample = sample_positions(revisions, MAX_REVISIONS)
-            .filter_map(|n| window.start.next().get().checked_add_unsigned(n));
-        for revision in sample.filter_map(Revision::new) {
+        for position in sample_positions(revisions, MAX_REVISIONS) {
+            let revision = view.skips().step(window.start, position.cast_signed() + 1);
             let mut records = view.history(revision, revision)?;
             for record in records.by_ref().take(MAX_CHANGES_PER_REVISION) {
                 // A slice would keep the value in memory.

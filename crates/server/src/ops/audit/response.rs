@@ -115,6 +115,7 @@ mod tests {
         member_id: u64::MAX,
         revision: i64::MAX,
         raft_term: u64::MAX,
+        epoch: 0,
     });
 
     /// Receives a response in pieces of `piece_bytes`.

@@ -1,5 +1,6 @@
 //! How far a watcher is behind the store.
 
+use stentor_mvcc::Skips;
 use stentor_proto::Revision;
 use stentor_watch::engine::{StoreRevisions, StreamReport, WatcherReport};
 
@@ -25,26 +26,28 @@ impl WatcherLag {
 
 /// Reference point for computing lags.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Now {
+pub(super) struct Now<'a> {
     /// Latest revision.
     pub(crate) revision: Revision,
+    /// The revisions that don't count, because the store has jumped over them.
+    pub(crate) skips: &'a Skips,
     /// Wall-clock time in milliseconds since 1970.
     pub(crate) unix_ms: u64,
 }
 
-impl Now {
-    pub(super) fn at(tip: StoreRevisions, unix_ms: u64) -> Now {
+impl Now<'_> {
+    pub(super) fn at(tip: StoreRevisions, skips: &Skips, unix_ms: u64) -> Now<'_> {
         Now {
             revision: tip.revision,
+            skips,
             unix_ms,
         }
     }
 
     /// Computes the lag of a watcher whose next revision to process is `cursor`.
     fn lag(self, cursor: Revision, behind_since_unix_ms: Option<u64>) -> WatcherLag {
-        let revisions = self.revision.next().get().saturating_sub(cursor.get());
         WatcherLag {
-            revisions: u64::try_from(revisions).unwrap_or(0),
+            revisions: self.skips.count(cursor.previous(), self.revision),
             ms: behind_since_unix_ms.map_or(0, |since| self.unix_ms.saturating_sub(since)),
         }
     }

@@ -63,7 +63,8 @@ impl<S: Streams> Sampler<S> {
     /// Visits all streams once, updates the lag metrics, and logs the streams that became slow or recovered.
     fn sample(&mut self) {
         self.streams.begin_sample();
-        let now = Now::at(self.streams.revisions(), (self.environment.wall_unix_ms)());
+        let (tip, skips) = (self.streams.revisions(), self.streams.skips());
+        let now = Now::at(tip, &skips, (self.environment.wall_unix_ms)());
         let now_ms = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
 
         let mut slow_sample = self.slow.as_mut().map(|slow| slow.sample(now, now_ms));

@@ -123,7 +123,7 @@ impl SlowWatchers {
     }
 
     /// Starts a sample of all streams, at `now_ms` of a monotonic clock.
-    pub(super) fn sample(&mut self, now: Now, now_ms: u64) -> Sample<'_> {
+    pub(super) fn sample<'s>(&'s mut self, now: Now<'s>, now_ms: u64) -> Sample<'s> {
         self.samples += 1;
         Sample {
             slow: self,
@@ -148,7 +148,7 @@ impl SlowWatchers {
 /// Sample of all streams.
 pub(super) struct Sample<'s> {
     slow: &'s mut SlowWatchers,
-    now: Now,
+    now: Now<'s>,
     now_ms: u64,
     count: u64,
     changes: Vec<SlownessChange>,

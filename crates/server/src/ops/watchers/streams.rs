@@ -1,5 +1,6 @@
 //! Interface to the monitored streams, so that tests can simulate any state.
 
+use stentor_mvcc::Skips;
 use stentor_watch::engine::{Hub, StoreRevisions, StreamReport, WatcherReport, WatcherState};
 
 use crate::ops::metrics::MemberMetrics;
@@ -23,6 +24,11 @@ pub(crate) trait Streams: Send + Sync {
 
     /// Returns the current state of the store.
     fn revisions(&self) -> StoreRevisions;
+
+    /// Returns the revisions that the store has jumped over.
+    fn skips(&self) -> Skips {
+        Skips::default()
+    }
 
     /// Returns the number of bytes of history in memory.
     fn held_bytes(&self) -> u64;
@@ -52,6 +58,10 @@ impl Streams for Hub {
 
     fn revisions(&self) -> StoreRevisions {
         Hub::revisions(self)
+    }
+
+    fn skips(&self) -> Skips {
+        Hub::skips(self)
     }
 
     fn held_bytes(&self) -> u64 {

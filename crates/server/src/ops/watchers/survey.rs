@@ -137,7 +137,7 @@ struct WatcherRank {
 /// The slowest watchers that a survey has found so far: at most as many as its query asks for.
 struct SlowestWatchers<'q> {
     query: &'q Query,
-    now: Now,
+    now: Now<'q>,
     by_rank: BTreeMap<WatcherRank, WatcherReport>,
 }
 
@@ -213,7 +213,8 @@ pub(crate) fn survey(
     member_id: u64,
 ) -> (WatchersResponse, Revision) {
     let store_revisions = streams.revisions();
-    let now = Now::at(store_revisions, now_unix_ms);
+    let skips = streams.skips();
+    let now = Now::at(store_revisions, &skips, now_unix_ms);
     let mut response = WatchersResponse {
         now_unix_ms,
         ..WatchersResponse::default()

@@ -54,7 +54,8 @@ fn passes(entry: &LogEntry) -> bool {
         Some(Op::Txn(txn)) => check::txn(txn, check::MAX_TXN_OPS).is_ok(),
         // The server has chosen an id and raised the TTL.
         Some(Op::LeaseGrant(grant)) => grant.id != 0 && grant.ttl > 0,
-        // This skips revisions.
+        // These skip revisions.
+        Some(Op::BeginEpoch(begin)) => !begin.skips,
         Some(Op::BeginLineage(begin)) => begin.bump_unix_ms.is_none(),
         _ => true,
     }

@@ -138,6 +138,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
         member_id: 8,
         revision,
         raft_term: 2,
+        epoch: 0,
     })
 }
 

@@ -72,6 +72,8 @@ impl Tables {
         };
         Ok(Response {
             server,
+            // A restore replaces the server.
+            tables: server,
             head: self.head.clone().unwrap_or_default(),
             has_appended,
             rows,

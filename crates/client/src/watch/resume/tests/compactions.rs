@@ -23,7 +23,7 @@ fn reads_and_start(version: &str, start: i64) -> (Vec<i64>, i64) {
                 if (1..11).contains(&past.get()) {
                     group.handle_read_failure(number, &Error::new(ErrorKind::Compacted), now);
                 } else {
-                    group.handle_read_result(number, at(20), CLUSTER, now);
+                    group.handle_read_result(number, &store_at(at(20), CLUSTER), now);
                 }
             }
             Action::Send(request) => {

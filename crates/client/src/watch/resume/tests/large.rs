@@ -40,7 +40,7 @@ impl Behind {
             match self.group.next_action().unwrap() {
                 Action::Read { number, .. } => {
                     self.group
-                        .handle_read_result(number, at(20), CLUSTER, self.now)
+                        .handle_read_result(number, &store_at(at(20), CLUSTER), self.now)
                 }
                 Action::Send(request) => {
                     let Some(RequestUnion::CreateRequest(create)) = request.request_union else {

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use self::model::{DENIED, Store, Stream};
 use super::*;
 use crate::endpoint::Endpoint;
+use crate::epochs::StoreState;
 use crate::error::{Error, ErrorKind};
 use crate::keyspace::{KeyRange, Revision};
 use crate::transport::{Backoff, Random};
@@ -27,6 +28,19 @@ use crate::watch::buffer::{OptionalItems, WatchBuffer};
 use crate::watch::resume::group::Counters;
 use crate::watch::resume::progress::ProgressOptions;
 use crate::watch::{WatchEvent, WatchItem};
+
+/// Returns the result of a read at a server without epochs.
+fn store_at(revision: Revision, cluster_id: u64) -> StoreState {
+    let header = ResponseHeader {
+        cluster_id,
+        revision: revision.get(),
+        ..ResponseHeader::default()
+    };
+    StoreState {
+        header,
+        epochs: None,
+    }
+}
 
 /// Situations reached by the runs, with counts.
 #[derive(Debug, Default)]
@@ -235,7 +249,9 @@ impl Run {
                     watcher.set_detour(detour.filter(|detour| detour.needs_fragments));
                     self.group.add(id, *watcher, self.now);
                 }
-                Action::Read { number, key, at } => self.reads.push_back((number, key, at)),
+                Action::Read {
+                    number, key, at, ..
+                } => self.reads.push_back((number, key, at)),
                 Action::Refused { id, watcher, .. } => {
                     if let Some(program) = self.programs.get_mut(&id) {
                         program.token_replaced = true;
@@ -320,7 +336,7 @@ impl Run {
         }
 
         self.group
-            .handle_read_result(number, at(current), self.store.cluster, self.now);
+            .handle_read_result(number, &store_at(at(current), self.store.cluster), self.now);
         self.learn_starts(current);
     }
 
@@ -677,7 +693,7 @@ fn distant_watchers_move_to_a_separate_stream() {
         add_watcher(&mut group, 2, start, now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
         group.served_by_stentor();
-        group.handle_read_result(1, at(CURRENT), CLUSTER, now);
+        group.handle_read_result(1, &store_at(at(CURRENT), CLUSTER), now);
 
         let actions: Vec<_> = std::iter::from_fn(|| group.next_action()).collect();
         let left = actions.iter().find_map(|action| match action {
@@ -787,7 +803,7 @@ fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
     for _ in 0..100 {
         group.request_progress(now);
     }
-    group.handle_read_result(1, at(100), CLUSTER, now);
+    group.handle_read_result(1, &store_at(at(100), CLUSTER), now);
     group.received(created(0, 100), now);
 
     group.request_progress(now);
@@ -803,7 +819,7 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
         let mut group = new_group();
         add_watcher(&mut group, 0, StartPoint::Now, now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
-        group.handle_read_result(1, at(1000), CLUSTER, now);
+        group.handle_read_result(1, &store_at(at(1000), CLUSTER), now);
         group.received(created(0, 10), now);
 
         now += Duration::from_secs(60);
@@ -829,13 +845,13 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     add_watcher(&mut group, 0, StartPoint::Now, now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
     group.version(ServerVersion::parse("3.7.0"));
-    group.handle_read_result(1, at(100), CLUSTER, now);
+    group.handle_read_result(1, &store_at(at(100), CLUSTER), now);
     group.received(created(0, 100), now);
 
     // The creation of a second watcher overtakes a notification.
     group.request_progress(now);
     let buffer = add_watcher(&mut group, 1, StartPoint::From(at(90)), now);
-    group.handle_read_result(2, at(100), CLUSTER, now);
+    group.handle_read_result(2, &store_at(at(100), CLUSTER), now);
     group.received(created(1, 100), now);
     group.received(notification(100), now);
 

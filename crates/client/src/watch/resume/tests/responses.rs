@@ -17,7 +17,7 @@ fn creating(spec: Spec, now: Instant) -> (WatcherGroup, WatchBuffer) {
     group.add(0, Watcher::new(spec, buffer.clone()), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
     group.version(ServerVersion::parse("3.7.0"));
-    group.handle_read_result(1, at(20), CLUSTER, now);
+    group.handle_read_result(1, &store_at(at(20), CLUSTER), now);
 
     assert_eq!(requested_starts(&mut group), [11]);
     (group, buffer)
@@ -102,7 +102,7 @@ fn nothing_of_an_invalid_response_is_delivered_and_its_events_are_requested_agai
         group.tick(now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
         group.version(ServerVersion::parse("3.7.0"));
-        group.handle_read_result(2, at(20), CLUSTER, now);
+        group.handle_read_result(2, &store_at(at(20), CLUSTER), now);
         assert_eq!(requested_starts(&mut group), [12], "{what}");
 
         group.received(created(0, 20), now);

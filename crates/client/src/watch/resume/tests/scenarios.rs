@@ -55,8 +55,11 @@ impl Scenario {
                 Action::RequestVersion => self.group.version(self.stream.version),
                 Action::Read { number, .. } => {
                     let current = Revision::new(self.store.current()).unwrap();
-                    self.group
-                        .handle_read_result(number, current, self.store.cluster, self.now);
+                    self.group.handle_read_result(
+                        number,
+                        &store_at(current, self.store.cluster),
+                        self.now,
+                    );
                 }
                 other => panic!("unexpected {other:?}"),
             }

@@ -23,7 +23,7 @@ use crate::bootstrap::new_lineage_id;
 use crate::environment::Environment;
 use crate::error::{JournalError, StartError};
 use crate::settings::NodeSettings;
-use crate::storage::{OpenedStorage, Storage, open_store};
+use crate::storage::{OpenedStorage, Storage, Vouching, open_store};
 
 /// Advice for a member without a local store, which can't tell a new cluster from one whose database is being restored.
 const HOW_TO_CREATE: &str = "Only if this cluster has never existed, create it: run `stentor journal create` with this \
@@ -91,6 +91,7 @@ pub fn attach<'a>(
             engine,
             received,
             archive,
+            boot_marker,
             ..
         } = storage;
         let mut store = open_store(engine, settings, environment)?;
@@ -116,6 +117,7 @@ pub fn attach<'a>(
             identity,
             received,
             archive,
+            vouching: Vouching::resume(boot_marker),
         };
         let origin = AttachedJournal {
             database,

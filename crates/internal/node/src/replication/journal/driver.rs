@@ -82,6 +82,7 @@ fn is_bookkeeping(entry: &Bytes) -> bool {
     let entry = log_entry::split(entry.clone()).and_then(|(_, body)| log_entry::decode(body));
     match entry.ok().and_then(|entry| entry.op) {
         Some(Op::Member(_) | Op::ClockJump(_)) => true,
+        Some(Op::BeginEpoch(begin)) => !begin.skips,
         // A client whose token is unknown logs in again, as after any restart.
         Some(Op::Auth(auth)) => matches!(auth.change, Some(auth_change::Change::Login(_))),
         // Without a checkpoint, a lease only lasts longer. But 0 resets a checkpoint, and is part of a renewal.
@@ -552,6 +553,7 @@ impl Driver {
             metrics.append_duration.observe(began.elapsed());
         }
 
+        let tables = response.tables;
         let Ready {
             rows,
             read_position,
@@ -571,6 +573,11 @@ impl Driver {
             info!(
                 "the database was restarted or has failed over: waiting until the other members have checked it"
             );
+        }
+        if self.has_read_position {
+            self.journal
+                .state
+                .send_if_modified(|state| std::mem::replace(&mut state.tables, tables) != tables);
         }
         self.end_round(read_position);
 
@@ -777,6 +784,7 @@ impl Driver {
                 needs_snapshot: self.protocol.needs_snapshot(),
                 disagreements,
                 error,
+                tables: state.tables,
             };
         });
     }

@@ -11,8 +11,8 @@ use stentor_state::Caller;
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::Journal;
 use super::outage::with_timeout;
+use super::{Journal, epochs};
 use crate::bootstrap;
 use crate::error::ProposeError;
 use crate::node::Node;
@@ -24,6 +24,13 @@ const RAISE_DELAY: Duration = Duration::from_secs(5 * 60);
 /// Updates the list of members whenever the driver has read the heartbeats. Never returns.
 pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
     let mut state = journal.state.subscribe();
+    while let Err(error) = start(&node, &journal).await {
+        // The driver logs the cause.
+        debug!(%error, "can't begin the epoch of this member: retrying");
+        // The sender lives as long as `journal`.
+        let _ = state.changed().await;
+    }
+
     let mut raise_at = None;
     loop {
         if let Err(error) = reconcile(&node, &journal, &mut raise_at).await {
@@ -33,6 +40,13 @@ pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
         // The sender lives as long as `journal`.
         let _ = state.changed().await;
     }
+}
+
+/// Catches up, and begins what must precede this member's first write.
+async fn start(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
+    node.replication.barrier.pass().await?;
+    node.membership.begin_awaited_lineage().await?;
+    epochs::begin_at_start(node, journal).await
 }
 
 /// Adds this member if it isn't listed. The leader also removes the members that no longer run.
@@ -55,6 +69,7 @@ async fn reconcile(
     if !is_listed || raise_at.is_some_and(|at| at <= Instant::now()) {
         arrive(node).await?;
     }
+    epochs::vouch(node, journal).await?;
 
     if node.local.is_leader() {
         remove_absent(node, journal).await?;
@@ -62,11 +77,8 @@ async fn reconcile(
     Ok(())
 }
 
-/// Catches up, and then adds this member to the list.
+/// Adds this member to the list.
 async fn arrive(node: &Node) -> Result<(), ProposeError> {
-    node.replication.barrier.pass().await?;
-    node.membership.begin_awaited_lineage().await?;
-
     let local = &node.local;
     let record = MemberRecord {
         peer_urls: Vec::new(),

@@ -17,6 +17,7 @@ mod attach;
 mod chunks;
 mod disagreements;
 mod driver;
+mod epochs;
 mod inspector;
 mod membership;
 mod messages;
@@ -80,6 +81,8 @@ struct ClusterState {
     needs_snapshot: bool,
     disagreements: Vec<Disagreement>,
     error: Option<DatabaseError>,
+    /// The [tables](stentor_journal::Response::tables) that linearizable reads last came from; 0 until then.
+    tables: u64,
 }
 
 impl ClusterState {

@@ -22,11 +22,12 @@ use stentor_node::{
     Consistency, FairThreads, Leadership, LocalState, Membership, Node, Reads, SMALL_BYTES, Writes,
     store_status,
 };
-use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::introspectionpb::introspection_server::Introspection;
 use stentor_proto::introspectionpb::{self as pb, WatchersRequest, WatchersResponse};
 use stentor_proto::peerpb::question::About;
 use stentor_proto::peerpb::{LeaseIds, LeaseTimes, Question, WatchedRanges};
+use stentor_proto::{EtcdError, Revision};
 use stentor_transport::{CertificateName, UsageTable};
 use stentor_watch::engine::Hub;
 use tokio::time::timeout;
@@ -224,6 +225,20 @@ impl Introspection for IntrospectionService {
             origin: view.origin(cluster_id),
             predecessor: predecessor.cluster_id,
             predecessor_revision: predecessor.revision,
+        }))
+    }
+
+    async fn epochs(&self, request: Request<pb::EpochsRequest>) -> Reply<pb::EpochsResponse> {
+        let from = Revision::new(request.into_inner().revision).unwrap_or_default();
+        let view = self.reads.read(Consistency::Linearizable).await?;
+
+        let header = ResponseHeader {
+            epoch: view.epoch(),
+            ..self.local.header(view.revision())
+        };
+        Ok(Response::new(pb::EpochsResponse {
+            header: Some(header),
+            ..view.epochs_from(from)
         }))
     }
 

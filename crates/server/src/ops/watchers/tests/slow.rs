@@ -21,8 +21,10 @@ impl Samples {
     /// Takes the next sample. Returns the number of slow watchers, and what has changed.
     fn next(&mut self, fake: &Fake) -> (u64, Vec<String>) {
         self.seconds += 1;
+        let skips = Default::default();
         let mut sample = self.slow.sample(
             Now {
+                skips: &skips,
                 revision: revision(REVISION),
                 unix_ms: NOW,
             },

@@ -14,6 +14,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
         member_id: 5,
         revision,
         raft_term: 2,
+        epoch: 0,
     })
 }
 

@@ -4,6 +4,7 @@
 //!
 //! - `start.rs`: creates the driver, and elects a member that is the only voter.
 //! - `first_election.rs`: shortens the wait for the first election after a start.
+//! - `epochs.rs`, `ballot.rs`: begins an epoch after each election, and decides whether it skips revisions.
 //! - `disk.rs`: runs the replica's writes and reads.
 //! - `room.rs`: decides whether there is room for more entries.
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
@@ -12,8 +13,10 @@
 //! - `unsynced.rs`: times the syncs of this member's proposals.
 //! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
 
+mod ballot;
 mod data_loss;
 mod disk;
+mod epochs;
 mod first_election;
 mod outputs;
 mod purge;
@@ -111,6 +114,7 @@ struct Driver {
     hastens_election_in_term: Option<u64>,
     /// End of the log when this member started.
     last_at_start: LogPosition,
+    election: epochs::Election,
     broken_lineage: Option<data_loss::BrokenLineage>,
     /// Minimum vote positions that aren't committed yet, by the id of the rejoining member that waits for each.
     rejoins: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
@@ -320,6 +324,7 @@ impl Driver {
         }
 
         self.hasten_first_election();
+        self.tick_election();
         self.replica.tick();
         self.has_proposed_in_tick = false;
         self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
@@ -456,12 +461,25 @@ impl Driver {
         self.finish_writes().await
     }
 
-    /// Passes a message to the replica, unless it is invalid or this member is outdated.
+    /// Handles a message of another member.
     fn step(&mut self, message: ReplicaMessage) {
+        if self.is_awaited_vote(&message) {
+            self.add_vote(message);
+        } else {
+            self.step_replica(message);
+        }
+    }
+
+    /// Passes a message to the replica, unless it is invalid or this member is outdated.
+    fn step_replica(&mut self, message: ReplicaMessage) {
         // A member with an older copy of its data has forgotten votes and acknowledgements, which Raft relies on
         // (section 3.8 of the thesis). It could vote twice in a term, or for a log that lacks a committed entry.
         if self.integrity.detector().is_outdated() {
             return;
+        }
+
+        if message.is_proposal() {
+            self.begin_epoch();
         }
 
         let from = message.from();
@@ -557,6 +575,8 @@ impl Driver {
 
     /// Proposes the queued proposals that fit into a group.
     fn propose_group(&mut self, first: QueuedProposal) {
+        self.begin_epoch();
+
         let mut bytes = 0;
         let mut count = 0;
         let mut next = Some(first);
@@ -610,6 +630,7 @@ impl Driver {
         }
 
         self.record_applied()?;
+        self.begin_epoch();
         self.end_broken_lineage();
         if let Some(round) = self.feed.reads.rounds.next() {
             self.replica.read_index(round);

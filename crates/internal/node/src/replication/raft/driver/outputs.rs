@@ -27,6 +27,7 @@ pub(super) struct OutputSink<'a> {
     /// Set if an output can't be processed.
     halt: Option<Halt>,
     peers: &'a Peers,
+    vouches: bool,
     catching_up: &'a mut CatchingUp,
     revocations: &'a mut Revocations,
     unsynced: &'a mut Unsynced,
@@ -44,6 +45,7 @@ impl Driver {
             halt: None,
             feed: &mut self.feed,
             peers: &self.peers,
+            vouches: self.local.vouching.vouches(),
             catching_up: &mut self.catching_up,
             revocations: &mut self.revocations,
             unsynced: &mut self.unsynced,
@@ -57,12 +59,15 @@ impl Driver {
 }
 
 impl Outputs for OutputSink<'_> {
-    fn send(&mut self, messages: Vec<ReplicaMessage>) {
+    fn send(&mut self, mut messages: Vec<ReplicaMessage>) {
         // After a failed installation, they would acknowledge a store that this member doesn't have.
         if self.halt.is_some() {
             return;
         }
 
+        if self.vouches {
+            messages.iter_mut().for_each(ReplicaMessage::set_vouches);
+        }
         self.catching_up.track_snapshots(&messages);
         self.peers.send(messages);
     }

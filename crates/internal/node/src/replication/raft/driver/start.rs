@@ -6,12 +6,15 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use stentor_conventions::bug;
 use stentor_mvcc::LogPosition;
+use stentor_proto::storagepb::member_change::Change;
+use stentor_proto::storagepb::{MemberChange, log_entry::Op};
 use stentor_raft::log::{Durability, Log};
 use stentor_raft::{Membership, Replica, ReplicaError, ReplicaOptions};
 use tokio::sync::mpsc;
 
 use super::Driver;
 use super::disk::DiskTasks;
+use super::epochs::Election;
 use super::purge::CatchingUp;
 use crate::apply::Applier;
 use crate::apply::flush::publish_durable;
@@ -29,8 +32,8 @@ const MAX_QUEUED_BATCHES: usize = 4;
 /// Maximum number of queued control messages from other members. Beyond it, the senders wait.
 const MAX_QUEUED_EVENTS: usize = 4_096;
 
-/// Prepares replication with Raft. If this member is the only voter, it has applied its whole log and has a lineage
-/// when this returns.
+/// Prepares replication with Raft. If this member is the only voter, it has applied its whole log, and has a lineage
+/// and an epoch when this returns.
 ///
 /// # Errors
 /// Returns an error if the log doesn't match the state of the store, or if it can't be continued.
@@ -71,6 +74,7 @@ pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replica
         last_at_start: replica.log().last(),
         dispensable: replica.log().start().index,
         replica,
+        election: Election::new(0, local.id(), false),
         disk: DiskTasks::new(local.clone(), applier.blocking_monitor.clone()),
         local,
         integrity: applier.integrity.clone(),
@@ -97,7 +101,11 @@ pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replica
 
     publish_durable(&driver.local)?;
     driver.elect_alone(&mut applier)?;
+    driver.raise_version_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
+    if driver.is_alone() {
+        driver.local.vouching.begin();
+    }
 
     let lacks_store = driver.replica.lacks_store();
     let tasks = Box::new(move |node: Arc<Node>| {
@@ -184,6 +192,20 @@ impl Driver {
             has_campaigned = true;
             self.replica.campaign().map_err(Arc::new)?;
         }
+    }
+
+    /// Raises the cluster version if this member is the only one, so that no write precedes its epoch. Call it after
+    /// [`Driver::elect_alone`].
+    fn raise_version_alone(&mut self, applier: &mut Applier) -> Result<(), Halt> {
+        if !self.is_alone() || self.local.store.version() >= self.local.settings.supported_version {
+            return Ok(());
+        }
+
+        self.propose_own(Op::Member(MemberChange {
+            change: Some(Change::Publish(bootstrap::announcement(&self.local))),
+            ..MemberChange::default()
+        }));
+        self.elect_alone(applier)
     }
 
     /// Begins the lineage that the store awaits, if this member is the only voter. Call it after

@@ -66,6 +66,8 @@ fn check_request(op: &Op) -> Result<(), EtcdError> {
         Op::Txn(txn) => check::txn(txn, usize::MAX),
         // Only a member without others proposes this.
         Op::BeginLineage(begin) if begin.is_fork => Err(EtcdError::PermissionDenied),
+        // Only a leader proposes this.
+        Op::BeginEpoch(_) => Err(EtcdError::PermissionDenied),
         _ => Ok(()),
     }
 }

@@ -16,8 +16,10 @@ use stentor_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchProgressRequest,
     WatchRequest,
 };
-use stentor_proto::grpc::framing;
-use stentor_proto::introspectionpb::{OriginRequest, OriginResponse};
+use stentor_proto::grpc::{WITH_EPOCH_METADATA, framing};
+use stentor_proto::introspectionpb::{
+    EpochsRequest, EpochsResponse, OriginRequest, OriginResponse,
+};
 use stentor_proto::kv::{KeyValue, Namespace};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
@@ -33,6 +35,7 @@ use crate::api::http::gateway::responses::CallResponses;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const ORIGIN: &str = "/stentor.introspection.v1.Introspection/Origin";
+const EPOCHS: &str = "/stentor.introspection.v1.Introspection/Epochs";
 
 /// Metadata key with which clients require a member that has a leader.
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -57,6 +60,7 @@ impl FollowedStore {
         let request = RangeRequest {
             key: range.to_wire().0,
             count_only: true,
+            with_epoch: true,
             ..Default::default()
         };
 
@@ -80,6 +84,7 @@ impl FollowedStore {
             key,
             range_end,
             revision: at.get(),
+            with_epoch: true,
             ..Default::default()
         };
 
@@ -114,8 +119,29 @@ impl FollowedStore {
         let requests = stream::iter([create]).chain(progress);
         let body = Body::from_stream(requests.map(Ok::<_, Infallible>));
 
-        let responses = self.call(WATCH, body).await?;
+        let mut store = self.clone();
+        let headers = &mut store.request.headers;
+        headers.insert(WITH_EPOCH_METADATA, HeaderValue::from_static("true"));
+        let responses = store.call(WATCH, body).await?;
         Ok(WatchReader::new(responses, after, target, caught_up))
+    }
+
+    /// Returns false if the store that has sent a header has left `epoch` before `revision`.
+    pub(super) async fn continues(
+        &self,
+        header: ResponseHeader,
+        epoch: u64,
+        revision: Revision,
+    ) -> Result<bool, Status> {
+        if !header.has_other_epoch_than(epoch) {
+            return Ok(true);
+        }
+
+        let request = EpochsRequest {
+            revision: revision.get(),
+        };
+        let epochs: EpochsResponse = self.small_call(EPOCHS, &request).await?;
+        Ok(epochs.continues(epoch, revision))
     }
 
     /// Asks the cluster that has responded with this id for its origin, and for the migration that has led to it.

@@ -196,8 +196,10 @@ impl HttpSubscriber {
             self.tracker.complete_cluster(cluster);
         }
 
+        let (epoch, seen) = (self.tracker.epoch(), self.tracker.revision());
         let can_resume = self.matches_cluster(header.cluster_id)
-            && self.tracker.revision() <= current_revision
+            && seen <= current_revision
+            && self.store.continues(header, epoch, seen).await?
             && self.tracker.is_part_of(&self.range(), &self.store).await?;
         if !can_resume {
             return Ok((SubscriberState::Resetting(ResetCause::HistoryReset), None));
@@ -264,6 +266,7 @@ impl HttpSubscriber {
     }
 
     async fn list(&mut self, mut list: PairReader) -> Result<SubscriberStep, Status> {
+        self.tracker.set_epoch(list.header.epoch);
         if let Some(listed) = self.continuation_if_due() {
             return Ok((SubscriberState::Listing(list), Some(listed)));
         }
@@ -326,8 +329,12 @@ impl HttpSubscriber {
         }
 
         let item = watcher.next().await?;
-        if !self.matches_cluster(watcher.cluster_id) {
+        if !self.matches_cluster(watcher.header.cluster_id) {
             return Ok((SubscriberState::Resetting(ResetCause::HistoryReset), None));
+        }
+        // A relay that lags may confirm the watcher with an earlier revision, whose epoch says nothing about this one.
+        if matches!(item, WatchItem::Reached(reached) if reached.get() <= watcher.header.revision) {
+            self.tracker.set_epoch(watcher.header.epoch);
         }
 
         let last_listed_key = self.tracker.listed_up_to().cloned();

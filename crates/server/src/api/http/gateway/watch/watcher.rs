@@ -1,8 +1,8 @@
 //! Decodes the responses of a watch call one event at a time, since a revision may be huge.
 
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::etcdserverpb::watch_response::GapPart;
+use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::Event;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -36,8 +36,8 @@ pub(super) struct WatchReader {
     target: Revision,
     /// Ends the call's progress requests once `target` is reached.
     caught_up: CancellationToken,
-    /// The cluster id in the last response. A relay's id changes if its source is replaced.
-    pub(super) cluster_id: u64,
+    /// The header of the last response. A relay's cluster id changes if its source is replaced.
+    pub(super) header: ResponseHeader,
 }
 
 impl WatchReader {
@@ -56,7 +56,7 @@ impl WatchReader {
             after,
             target,
             caught_up,
-            cluster_id: 0,
+            header: ResponseHeader::default(),
         }
     }
 
@@ -92,7 +92,7 @@ impl WatchReader {
 
         let mut response = self.response.take().unwrap_or_default();
         while response.events.is_empty() && self.responses.merge_field(&mut response).await? {}
-        self.cluster_id = response.header.unwrap_or_default().cluster_id;
+        self.header = response.header.unwrap_or_default();
         Ok(response)
     }
 

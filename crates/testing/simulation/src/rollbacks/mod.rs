@@ -1,9 +1,11 @@
 //! Runs in which members go back to older copies of their directories, and crash while they recover.
 //!
-//! A rollback may lose acknowledged writes and use their revisions again, which the checks of the other runs rule out.
-//! Here, each write creates a key, and each rollback says which keys it may lose. Every linearizable read must return
-//! all others, and the cluster must serve again without an operator. The same goes for passing faults that hit most
-//! members at once, and those may lose nothing.
+//! A rollback may lose acknowledged writes, which the checks of the other runs rule out. Here, each write creates a key,
+//! and each rollback says which keys it may lose. Every linearizable read must return all others, the cluster must serve
+//! again without an operator, and each program that [watches](copies) must end up with the store's keys. The same goes
+//! for passing faults that hit most members at once, and those may lose nothing.
+
+mod copies;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,12 +17,16 @@ use stentor_checks::perform::pairs;
 use stentor_checks::random::Random;
 use stentor_harness::in_process::Disks;
 use stentor_mvcc::Hashed;
+use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
+use stentor_proto::mvccpb::KeyValue;
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
 
+use self::copies::Copies;
 use crate::calls::{MemberChannels, unary};
+use crate::faults::Crash;
 use crate::run::{SimulationOutcome, step};
 use crate::world::{RunSettings, SimulatedHost, SimulatedWorld, WorldState};
 use crate::{ending, faults, harm, member};
@@ -66,6 +72,11 @@ struct RollbackRun {
     /// All hosts, in a new order for each rollback.
     hosts: Vec<usize>,
     keeps_short_log: bool,
+    copies: Copies,
+    /// True if the rollbacks of this scenario leave no trace, like that of a file system without a reboot.
+    is_traceless: bool,
+    /// True from a rollback without a trace until the members have settled.
+    may_have_reused_revisions: bool,
 }
 
 pub(crate) fn run(seed: u64) -> SimulationOutcome {
@@ -94,6 +105,9 @@ pub(crate) fn run(seed: u64) -> SimulationOutcome {
     sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
 
     let mut run = RollbackRun {
+        copies: Copies::start(&mut sim, &world, &mut random),
+        is_traceless: false,
+        may_have_reused_revisions: false,
         sim,
         world,
         random,
@@ -118,13 +132,15 @@ fn run_scenarios(run: &mut RollbackRun) -> Result<(), String> {
 
     for _ in 0..run.random.between(1, 3) {
         run.random.shuffle(&mut run.hosts);
-        match run.random.below(8) {
+        run.is_traceless = run.random.one_in(3);
+        match run.random.below(9) {
             0..=1 => run.without_survivors()?,
             2 => run.with_survivors()?,
             3 => run.of_all_unnoticed()?,
             4 => run.of_all()?,
             5 => run.beside_empty_disks()?,
             6 => run.read_errors()?,
+            7 => run.restarts()?,
             _ => run.blackout()?,
         }
     }
@@ -320,6 +336,42 @@ impl RollbackRun {
         self.settle_in_same_lineage(before)
     }
 
+    /// All members restart at once, and then reboot one after the other. Neither may skip revisions.
+    fn restarts(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollback_restarts += 1;
+        let before = skips(&self.world.lock());
+        let hosts = self.hosts.clone();
+
+        self.until_all_vouch()?;
+        self.trace(format_args!("all processes are killed"));
+        for &host in &hosts {
+            faults::crash(&mut self.sim, &self.world, host, Crash::Process);
+        }
+        self.start(&hosts)?;
+
+        for host in hosts {
+            self.settle()?;
+            self.until_all_vouch()?;
+            self.kill(&[host]);
+            self.world.lock().hosts[host].disks.reboot();
+            self.start(&[host])?;
+        }
+
+        self.settle()?;
+        if skips(&self.world.lock()) == before {
+            Ok(())
+        } else {
+            Err("revisions were skipped, although enough voters could vouch".to_owned())
+        }
+    }
+
+    fn until_all_vouch(&mut self) -> Result<(), String> {
+        self.until("a member doesn't set its boot marker", |state, _| {
+            let mut hosts = state.hosts.iter();
+            hosts.all(|host| host.disks.boot_marker().is_set())
+        })
+    }
+
     /// All links between the members are silent for a few seconds, while clients write.
     fn blackout(&mut self) -> Result<(), String> {
         self.world.lock().reached.rollback_blackouts += 1;
@@ -404,19 +456,33 @@ impl RollbackRun {
             });
             ending::unconverged(state).is_empty() && hashes.collect::<BTreeSet<_>>().len() == 1
         })?;
-        let mut state = self.world.lock();
-        state
-            .hosts
-            .iter_mut()
-            .for_each(|host| host.is_harmed = false);
-        let node = state.members().next().ok_or("no member")?;
-        let found = node
-            .view()
-            .range(&all_keys())
-            .map_err(|error| error.to_string())?;
-        let found = pairs(&found.kvs).map_err(|error| error.to_string())?;
-        missing(self.keys.borrow().kept.iter(), &found)
-            .map_or(Ok(()), |key| Err(format!("{key} is lost")))
+        for host in &mut self.world.lock().hosts {
+            host.is_harmed = false;
+        }
+
+        let found = pairs(&stored_pairs(&self.world.lock())?).map_err(|error| error.to_string())?;
+        if let Some(key) = missing(self.keys.borrow().kept.iter(), &found) {
+            return Err(format!("{key} is lost"));
+        }
+        self.settle_copies()
+    }
+
+    /// Waits until each program that watches has the store's keys.
+    fn settle_copies(&mut self) -> Result<(), String> {
+        self.copies.set_away(false);
+        if std::mem::take(&mut self.may_have_reused_revisions) {
+            self.copies.restart_those_like_etcd();
+        }
+
+        let deadline = self.sim.elapsed() + RECOVERY_TIME;
+        loop {
+            let stored = stored_pairs(&self.world.lock())?;
+            match self.copies.find_wrong(&stored) {
+                None => return Ok(()),
+                Some(wrong) if self.sim.elapsed() >= deadline => return Err(wrong),
+                Some(_) => self.pause(500)?,
+            }
+        }
     }
 
     fn copy(&mut self, host: usize) -> Disks {
@@ -427,7 +493,13 @@ impl RollbackRun {
     fn put_back(&mut self, host: usize, copy: Disks) {
         self.kill(&[host]);
         self.trace(format_args!("m{host} goes back to its copy"));
+        if self.is_traceless {
+            // Setting a marker in memory can't fail.
+            let _ = copy.boot_marker().set();
+            self.may_have_reused_revisions = true;
+        }
         self.world.lock().hosts[host].disks = copy;
+        self.copies.set_away(self.random.one_in(2));
     }
 
     fn kill(&mut self, hosts: &[usize]) {
@@ -497,6 +569,20 @@ fn lineage(state: &WorldState) -> Option<u64> {
     state.members().next().map(|node| node.view().lineage().id)
 }
 
+/// Returns the revision to which the last skip has led.
+fn skips(state: &WorldState) -> Option<Revision> {
+    state
+        .members()
+        .map(|node| node.view().skips().newest())
+        .max()
+}
+
+fn stored_pairs(state: &WorldState) -> Result<Vec<KeyValue>, String> {
+    let node = state.members().next().ok_or("no member")?;
+    let found = node.view().range(&all_keys());
+    Ok(found.map_err(|error| error.to_string())?.kvs)
+}
+
 /// Returns the highest term of an entry that one of these hosts has applied, among those that run.
 fn applied_term(state: &WorldState, hosts: &[usize]) -> u64 {
     let nodes = hosts
@@ -520,7 +606,7 @@ fn missing<'a>(mut keys: impl Iterator<Item = &'a String>, found: &Pairs) -> Opt
     keys.find(|key| !found.contains_key(*key))
 }
 
-/// Creates keys whenever the run wants some, through members that have a leader.
+/// Creates keys whenever the run wants some, through members that have a leader. Now and then it also compacts.
 async fn write(
     world: SimulatedWorld,
     keys: Rc<RefCell<WrittenKeys>>,
@@ -540,17 +626,27 @@ async fn write(
         if keys.borrow().wanted == 0 || !is_ready(&world.lock().hosts[host]) {
             continue;
         }
-        let key = format!("k{number}");
+        let key = format!("k{}/{number}", random.below(copies::PREFIXES));
         let put = PutRequest {
             key: key.clone().into(),
             ..PutRequest::default()
         };
-        if let Ok(Ok(_)) = timeout(WRITE_TIMEOUT, KvClient::new(calls.to(host)?).put(put)).await {
-            world.trace_event(format_args!("m{host} acknowledges {key}"));
-            let mut keys = keys.borrow_mut();
-            keys.wanted -= 1;
-            keys.kept.insert(key);
+        let mut kv = KvClient::new(calls.to(host)?);
+        let Ok(Ok(written)) = timeout(WRITE_TIMEOUT, kv.put(put)).await else {
+            continue;
+        };
+        world.trace_event(format_args!("m{host} acknowledges {key}"));
+        keys.borrow_mut().kept.insert(key);
+
+        if random.one_in(8) {
+            let compaction = CompactionRequest {
+                revision: written.into_inner().header.unwrap_or_default().revision,
+                physical: false,
+            };
+            // Whether it succeeds makes no difference to the checks.
+            let _ = timeout(WRITE_TIMEOUT, kv.compact(compaction)).await;
         }
+        keys.borrow_mut().wanted -= 1;
     }
     Ok(())
 }
