@@ -5,6 +5,7 @@ use stentor_harness::programs;
 use stentor_proto::etcdserverpb::LeaseGrantRequest;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 
+use super::rollbacks::{Outcome, event, watch_from, write};
 use super::systemd::{spawn_as_service, wait_for};
 use super::{channel, http_get, kv, output, refusal, retry, start, stop, unstarted};
 use crate::harness::{get, put, revision};
@@ -466,4 +467,35 @@ async fn a_running_member_continues_after_a_failover_that_has_dropped_only_bookk
     second.wait_for_log("replacing the local store").unwrap();
     first.restart().unwrap();
     assert_eq!(replace(&first, Some("kept"), "next").await, before + 1);
+}
+
+#[tokio::test]
+async fn a_watcher_learns_that_the_database_was_restored_from_a_dump() {
+    let Some(mut postgres) = postgres() else {
+        return;
+    };
+    journal(&postgres.url(), &["create"]).unwrap();
+    let start_without_local_store = |postgres: &Postgres| {
+        let mut server = member(&postgres.url(), &[]);
+        server.restart().unwrap();
+        server
+    };
+
+    let mut first = start_without_local_store(&postgres);
+    write(&first, "kept").await;
+    stop(&mut first).await;
+    let dump = ["--format=custom", "--file=dump"];
+    postgres.primary().run("pg_dump", &dump).unwrap();
+
+    // The same tables in the same run of the database vouch for themselves.
+    let mut second = start_without_local_store(&postgres);
+    assert_eq!(write(&second, "lost").await, 3);
+    stop(&mut second).await;
+
+    postgres.sql("DROP OWNED BY stentor").unwrap();
+    postgres.primary().run("pg_restore", &["dump"]).unwrap();
+    let third = start_without_local_store(&postgres);
+    let new = write(&third, "new").await;
+    assert_eq!(watch_from(&third, 3).await, event("new"));
+    assert_eq!(watch_from(&third, 4).await, Outcome::Compacted(new - 1));
 }

@@ -23,6 +23,7 @@ mod logs;
 mod preload;
 mod private;
 mod resources;
+mod rollbacks;
 mod root_password;
 mod salvage;
 mod several;

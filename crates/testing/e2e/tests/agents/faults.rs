@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Signal, to_text};
+use stentor_harness::process::{Rollback, Signal, to_text};
 
 use super::agent::AgentProcess;
 use super::fleet::Fleet;
@@ -69,7 +69,7 @@ pub(super) async fn unusual_keys(stage: Stage) -> Result<()> {
     }
     fleet.expect_in_step("deletes of unusual keys").await?;
 
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(Rollback::WithoutTrace).await?;
     fleet.expect_in_step("a reset without the other keys").await
 }
 

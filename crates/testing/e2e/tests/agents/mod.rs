@@ -39,7 +39,11 @@ scenes! {
     faults::a_delete_of_40000_keys on etcd;
 
     resets::a_store_that_goes_back_in_time on stentor, etcd, old_etcd;
+    resets::a_store_that_notices_its_rollback on stentor;
     resets::a_rollback_under_a_quiet_range on stentor, etcd;
+    resets::a_noticed_rollback_under_a_quiet_range on stentor;
+    resets::a_rollback_that_repeats_the_last_change on stentor;
+    resets::a_needless_skip on stentor;
     resets::connections_that_no_list_fits_through on stentor;
 
     clusters::an_unrelated_cluster on stentor, production, etcd;

@@ -1,7 +1,7 @@
 //! Resets within one cluster, also through a proxy that no whole reset fits through, and what such a proxy could log.
 
 use anyhow::{Result, ensure};
-use stentor_harness::process::Signal;
+use stentor_harness::process::{Rollback, Signal};
 
 use super::fleet::Fleet;
 use super::proxy::CuttingProxy;
@@ -14,28 +14,44 @@ const LARGE_TASKS: usize = 100;
 const LARGE_TASK_BYTES: usize = 700;
 
 pub(super) async fn a_store_that_goes_back_in_time(stage: Stage) -> Result<()> {
+    go_back_in_time(stage, Rollback::WithoutTrace).await
+}
+
+pub(super) async fn a_store_that_notices_its_rollback(stage: Stage) -> Result<()> {
+    go_back_in_time(stage, Rollback::Evident).await
+}
+
+async fn go_back_in_time(stage: Stage, rollback: Rollback) -> Result<()> {
     let fleet = &mut Fleet::on(&stage, 1).await?;
     fleet.store.copy_data().await?;
     fleet.begin().await?;
 
     fleet.change().await?;
     fleet.expect_in_step("some changes").await?;
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(rollback).await?;
     fleet.expect_in_step("a rollback").await?;
 
     // Once the store has passed their positions again, only its history shows the rollback.
     fleet.change().await?;
     fleet.expect_in_step("more changes").await?;
     fleet.kill_agents()?;
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(rollback).await?;
     fleet.change().await?;
     fleet.change().await?;
     fleet.start_agents()?;
     fleet.expect_in_step("a rollback while it was dead").await
 }
 
-/// The agents' last change is part of both histories, and the new changes have revisions that they have passed.
 pub(super) async fn a_rollback_under_a_quiet_range(stage: Stage) -> Result<()> {
+    roll_back_under_a_quiet_range(stage, Rollback::WithoutTrace).await
+}
+
+pub(super) async fn a_noticed_rollback_under_a_quiet_range(stage: Stage) -> Result<()> {
+    roll_back_under_a_quiet_range(stage, Rollback::Evident).await
+}
+
+/// The agents' last change is part of both histories, and the new changes have revisions that they have passed.
+async fn roll_back_under_a_quiet_range(stage: Stage, rollback: Rollback) -> Result<()> {
     const QUIET_REVISIONS: usize = 10;
 
     let fleet = &mut Fleet::on(&stage, 3).await?;
@@ -44,12 +60,45 @@ pub(super) async fn a_rollback_under_a_quiet_range(stage: Stage) -> Result<()> {
     fleet.begin().await?;
 
     fleet.signal_agents(Signal::STOP)?;
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(rollback).await?;
     fleet.store.put("task-new", "").await?;
     fleet.store.delete("task-first-0").await?;
     fleet.store.write_elsewhere(QUIET_REVISIONS).await?;
     fleet.signal_agents(Signal::CONT)?;
     fleet.expect_in_step("a rollback under a quiet range").await
+}
+
+/// Both histories end with the same change at the same revision, so only their epochs tell them apart.
+pub(super) async fn a_rollback_that_repeats_the_last_change(stage: Stage) -> Result<()> {
+    let fleet = &mut Fleet::on(&stage, 1).await?;
+    fleet.begin().await?;
+    fleet.store.copy_data().await?;
+    fleet.store.put("task-lost", "").await?;
+    fleet.store.put("task-last", "").await?;
+    fleet.expect_in_step("two changes").await?;
+
+    fleet.signal_agents(Signal::STOP)?;
+    fleet.store.roll_back(Rollback::WithoutTrace).await?;
+    fleet.store.put("task-instead", "").await?;
+    fleet.store.put("task-last", "").await?;
+    fleet.signal_agents(Signal::CONT)?;
+    fleet
+        .expect_in_step("a rollback that repeats the last change")
+        .await
+}
+
+pub(super) async fn a_needless_skip(stage: Stage) -> Result<()> {
+    let fleet = &mut Fleet::on(&stage, 1).await?;
+    fleet.begin().await?;
+    fleet.store.reboot().await?;
+    fleet.change().await?;
+    fleet.expect_in_step("a reboot").await?;
+
+    fleet.kill_agents()?;
+    fleet.change().await?;
+    fleet.store.reboot().await?;
+    fleet.start_agents()?;
+    fleet.expect_in_step("a reboot while it was dead").await
 }
 
 pub(super) async fn connections_that_no_list_fits_through(stage: Stage) -> Result<()> {
@@ -66,7 +115,7 @@ pub(super) async fn connections_that_no_list_fits_through(stage: Stage) -> Resul
     // The agents have to remember across connections that the newer tasks are stale.
     fleet.change().await?;
     fleet.expect_in_step("some changes").await?;
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(Rollback::WithoutTrace).await?;
     fleet.expect_in_step("a rollback").await?;
     check_positions_are_only_in_headers(fleet, &proxy)?;
 
@@ -74,7 +123,7 @@ pub(super) async fn connections_that_no_list_fits_through(stage: Stage) -> Resul
     fleet.change().await?;
     fleet.expect_in_step("more changes").await?;
     fleet.change_and_kill_agents().await?;
-    fleet.store.roll_back().await?;
+    fleet.store.roll_back(Rollback::WithoutTrace).await?;
     let cut = format!("{}: ", proxy.endpoint());
     let stored = Some(fleet.store.tasks().await?);
     for index in 0..fleet.agents.len() {

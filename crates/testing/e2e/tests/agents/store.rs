@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use anyhow::{Result, bail, ensure};
 use stentor_client::{Client, ErrorKind, KeyRange, Tls, txn};
 use stentor_harness::auth::try_log_in;
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Processes, Server, TIMEOUT, ctl_command, to_text};
+use stentor_harness::process::{Processes, Rollback, Server, TIMEOUT, ctl_command, to_text};
 use stentor_harness::programs;
 use stentor_harness::requests::prefixed;
 use stentor_proto::EtcdError;
@@ -27,9 +26,6 @@ pub(super) const PREFIX: &str = "/task/17/";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const FLAGS: &[&str] = &["--heartbeat-interval=50", "--election-timeout=500"];
-
-/// The directory of a member in which [`Store::copy_data`] keeps its copy.
-const COPIED_DATA: &str = "copied-data";
 
 /// The most operations that a transaction may have by default.
 const TXN_OPERATIONS: usize = 128;
@@ -201,19 +197,27 @@ impl Store {
     /// Copies the members' data directories, as a snapshot of their machines would.
     pub(super) async fn copy_data(&mut self) -> Result<()> {
         self.kill_members();
-        for server in &self.cluster.servers {
-            copy_directory(&server.data_dir(), &server.path(COPIED_DATA))?;
+        for server in &mut self.cluster.servers {
+            server.copy_data()?;
         }
         self.restart_members().await
     }
 
-    /// Starts the members on the data of [`Store::copy_data`]. Unlike a restore, this keeps the cluster's id, and uses
-    /// revisions again.
-    pub(super) async fn roll_back(&mut self) -> Result<()> {
+    /// Starts the members on the data of [`Store::copy_data`]. Unlike a restore, this keeps the cluster's id. Revisions
+    /// are used again, unless Stentor notices the rollback.
+    pub(super) async fn roll_back(&mut self, rollback: Rollback) -> Result<()> {
         self.kill_members();
-        for server in &self.cluster.servers {
-            fs::remove_dir_all(server.data_dir())?;
-            copy_directory(&server.path(COPIED_DATA), &server.data_dir())?;
+        for server in &mut self.cluster.servers {
+            server.roll_back(rollback)?;
+        }
+        self.restart_members().await
+    }
+
+    /// Reboots the machines of all members of Stentor, which then skip revisions.
+    pub(super) async fn reboot(&mut self) -> Result<()> {
+        self.kill_members();
+        for server in &mut self.cluster.servers {
+            server.reboot()?;
         }
         self.restart_members().await
     }
@@ -395,12 +399,6 @@ fn name_of(rest: &[u8]) -> String {
         }
     }
     name
-}
-
-fn copy_directory(from: &Path, to: &Path) -> Result<()> {
-    let output = Command::new("cp").arg("-a").args([from, to]).output()?;
-    ensure!(output.status.success(), "{output:?}");
-    Ok(())
 }
 
 fn stentorctl(arguments: &str, variables: &Variables, dir: &Path) -> Result<()> {

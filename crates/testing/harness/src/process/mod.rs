@@ -5,6 +5,7 @@ mod cluster;
 pub mod delay;
 pub mod disk;
 mod postgres;
+mod rollback;
 mod server;
 mod tool;
 
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 
 pub use cluster::Processes;
 pub use postgres::{Postgres, PostgresServer};
+pub use rollback::Rollback;
 pub use rustix::process::Signal;
 pub use server::{KINE_READY, Peer, READY, Server, create_journal};
 pub use tool::{Run, Running, ctl_command, to_text};
