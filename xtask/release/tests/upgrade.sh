@@ -168,7 +168,7 @@ for mode in raft postgresql; do
     install 1 "$new"
     install 2 "$new"
     ! on 1 defrag 2>refusal || fail "the new kind of entry was accepted"
-    grep 'needs cluster version 2' refusal
+    grep 'needs cluster version 3' refusal
 
     step "go back on one member, and upgrade it again"
     install 2 $old
@@ -179,13 +179,13 @@ for mode in raft postgresql; do
     outrun
     resume 3 $old
     has_received_snapshot 3
-    has_version 1 1 >/dev/null || fail "the version has risen too early"
+    has_version 1 2 >/dev/null || fail "the version has risen too early"
 
     step "upgrade the last member while another one is down: the new kind of entry works"
     stop 1
     stop 3
     start 3 "$new"
-    poll 120 has_version 3 2
+    poll 120 has_version 3 3
     poll 120 on 3 endpoint health
     on 3 defrag
 
@@ -221,7 +221,7 @@ for mode in raft postgresql; do
             --advertise-client-urls http://127.0.0.1:23794 >"$tmp/4.log" 2>&1 &
         pids[4]=$!
         poll 60 on 4 get last
-        [[ $program == "$old" ]] || poll 60 has_version 4 2
+        [[ $program == "$old" ]] || poll 60 has_version 4 3
         stop 4
     done
 

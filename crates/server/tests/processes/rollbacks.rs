@@ -190,10 +190,11 @@ async fn a_needless_skip_is_harmless() {
     let mut history = ctl_command(programs::stentorctl());
     history.args(["--endpoints", &server.endpoint(), "history", "k"]);
     let listed = to_text(&history.output().unwrap().stdout);
-    assert!(
-        listed.contains("first") && listed.contains("third"),
-        "{listed}"
-    );
+    let revisions: Vec<i64> = listed
+        .lines()
+        .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+        .collect();
+    assert_eq!(revisions, [skipped_to + 1, last, 2], "{listed}");
 
     // A job that keeps the last 100 revisions names a skipped one.
     compact(channel(&server).await, skipped_to - 99).await;
@@ -264,6 +265,8 @@ async fn only_a_reboot_of_most_members_at_once_skips_revisions() {
     for member in 0..3 {
         until_all_vouch(&three).await;
         three[member].reboot().unwrap();
+        // A reboot takes longer than an election.
+        current(&three[(member + 1) % 3]).await;
         three[member].restart().unwrap();
         expected += 1;
         assert_eq!(write(&three[member], "").await, expected);
