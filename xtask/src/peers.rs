@@ -361,13 +361,13 @@ fn kwok(dir: &Path) -> Result<()> {
         "pod/general/pod-delete",
     ];
 
-    let kubernetes = conda::install("kubernetes-1.34.3", &["kubernetes-server=1.34.3"])?;
+    let kubernetes = crate::kubernetes::install()?;
     for program in [
         "kube-apiserver",
         "kube-controller-manager",
         "kube-scheduler",
     ] {
-        std::os::unix::fs::symlink(kubernetes.join("bin").join(program), dir.join(program))?;
+        std::os::unix::fs::symlink(kubernetes.join(program), dir.join(program))?;
     }
     go_build("kwok", "sigs.k8s.io/kwok/cmd/kwok", &dir.join("kwok"))?;
 

@@ -190,8 +190,13 @@ impl GroupDriver {
     }
 
     /// Records the version of the stream's member, and warns if that version has known watch bugs.
-    pub(super) fn version_received(&mut self, core: &Core, version: Option<ServerVersion>) {
-        self.group.version(version);
+    pub(super) fn version_received(
+        &mut self,
+        core: &Core,
+        version: Option<ServerVersion>,
+        now: Instant,
+    ) {
+        self.group.version(version, now);
 
         if let Some(version) = version
             && let Some(connection) = self.connection()

@@ -499,7 +499,7 @@ impl Hub {
                 }
             }
             TaskReport::ServedByStentor => driver.group.served_by_stentor(),
-            TaskReport::Version(version) => driver.version_received(&self.core, version),
+            TaskReport::Version(version) => driver.version_received(&self.core, version, now),
             TaskReport::Response(response) => driver.received(&self.core, response, now),
             TaskReport::Broke(fault) => {
                 driver.handle_break(&self.core, &fault, now);

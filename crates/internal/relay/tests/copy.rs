@@ -44,6 +44,7 @@ impl Copy {
 
     async fn of(source: SourceCluster, disks: &Disks) -> Copy {
         let mut config = Config::from_flags(&[]).unwrap();
+        config.node.is_relay = true;
         config.node.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment {
             workers: Workers::Tasks,

@@ -219,7 +219,7 @@ async fn a_relay_copies_and_forwards() {
         .unwrap();
 
     let mut requests = None;
-    let relay = Setup::new(&[&format!(
+    let relay = Setup::of_relay(&[&format!(
         "--cluster-id={}",
         cluster.member(1).node.identity().cluster_id
     )])
@@ -442,7 +442,8 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     let root = log_in(cluster.channel(3), "root").await;
     let mut kv = KvClient::with_interceptor(cluster.channel(3), root);
     let next = kv.put(put("k", "next")).await.unwrap().into_inner();
-    assert_eq!(next.header.unwrap().revision, revision + 1);
+    assert!(next.header.unwrap().revision > revision);
+    assert_eq!(cluster.member(3).node.view().compacted(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -512,11 +513,14 @@ async fn declare_foreign(database: &Service) {
 /// Writes at member 1 until all rows so far are trimmed, and the next ten, since a local store may be a few rows ahead.
 async fn trim(cluster: &TestCluster, database: &Service) {
     let position = database.backup().head.unwrap().end.position + 10;
-    while database.with_tables(|tables| tables.rows.range(..=position).next().is_some()) {
-        let revision = cluster.put(1, "other", &"v".repeat(1_000)).await.unwrap();
-        assert!(revision < 1_000, "the journal is never trimmed");
+    for _ in 0..1_000 {
+        if database.with_tables(|tables| tables.rows.range(..=position).next().is_none()) {
+            return;
+        }
+        cluster.put(1, "other", &"v".repeat(1_000)).await.unwrap();
         sleep(Duration::from_millis(200)).await;
     }
+    panic!("the journal is never trimmed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -524,7 +528,7 @@ async fn a_disagreement_outlasts_its_local_store_and_all_members_until_the_loss_
     let (mut cluster, database, lost) = lose_a_write(&[]).await;
     cluster.restart(1).await;
     let reason = refusal(&database, cluster.disks(3)).await;
-    assert_eq!(cluster.put(1, "other", "v").await.unwrap(), lost);
+    assert!(cluster.put(1, "other", "v").await.unwrap() > lost);
     assert!(reason.contains("this member doesn't start"), "{reason}");
 
     cluster.stop(1).await;
@@ -777,6 +781,8 @@ async fn a_loss_is_accepted_for_all_whichever_member_is_forced() {
         let lost = cluster.put(1, "k", "lost").await.unwrap();
         cluster.stop(1).await;
         database.restore(backup);
+        // The bump grows with the age of the cluster.
+        sleep(Duration::from_secs(1)).await;
 
         cluster.restart_with(forced, "--force-new-cluster").await;
         for member in MEMBERS.into_iter().filter(|member| *member != forced) {

@@ -98,12 +98,12 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     let old = lineage(&cluster, 1).await;
     cluster.stop(1).await;
     cluster.until_leader(&[2, 3]).await;
-    cluster.put(2, "k", "lost").await.unwrap();
+    let lost = cluster.put(2, "k", "lost").await.unwrap();
 
     cluster.restart_with(1, "--force-new-cluster").await;
     assert_ne!(lineage(&cluster, 1).await, old);
     let (revision, compacted) = revisions(&cluster, 1);
-    assert!(revision >= START_BY_TIME && compacted == Some(revision));
+    assert!(revision > lost && compacted == Some(revision));
 
     for number in [2, 3] {
         let leadership = &cluster.member(number).node.leadership;

@@ -181,7 +181,8 @@ async fn an_old_member_on_a_journal_stops_without_loading_a_newer_snapshot() {
 async fn writes_above_the_cluster_version_are_refused() {
     let mut cluster = TestCluster::start(1, &[]).await;
     cluster.stop(1).await;
-    // All kinds of writes have the first version so far, so the cluster needs an even lower one.
+    // All writes of clients have the first version so far, so the cluster needs an even lower one.
+    cluster.supported_versions.insert(1, 0);
     write_record(cluster.disks(1), "version", &0_u32.to_be_bytes());
     cluster.restart(1).await;
     let status = cluster.kv(1).put(put("k", "v")).await.unwrap_err();

@@ -13,7 +13,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{CLUSTER, Pair};
-use crate::harness::{TestMember, put};
+use crate::harness::{Setup, TestMember, put};
 
 /// The value of the pairs that [`with_damaged_versions`] damages.
 const DAMAGED: &str = "damaged";
@@ -49,7 +49,9 @@ async fn start_relay(
         .build()
         .unwrap();
 
-    let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
+    let member = Setup::of_relay(&[CLUSTER, "--member-id=0xf1"])
+        .start()
+        .await;
     let relay = Relay::new(
         member.node.clone(),
         SourceCluster::new(client),

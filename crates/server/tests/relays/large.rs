@@ -9,7 +9,7 @@ use stentor_relay::{Relay, RelayMetrics, SourceCluster};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{CLUSTER, client_through};
-use crate::harness::TestMember;
+use crate::harness::{Setup, TestMember};
 
 /// Gives a member the current pairs of the source, without any history.
 async fn copy_all_pairs(source: &TestMember, member: &TestMember) {
@@ -54,7 +54,9 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     }
 
     // The member has the copy of an earlier run.
-    let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
+    let member = Setup::of_relay(&[CLUSTER, "--member-id=0xf1"])
+        .start()
+        .await;
     copy_all_pairs(&source, &member).await;
 
     let changed = client.put("k", "v").await.unwrap();

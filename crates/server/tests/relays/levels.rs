@@ -72,7 +72,7 @@ impl Level {
 
         let mut layer = None;
         let metrics = stentor_relay::RelayMetrics::default();
-        let member = Setup::new(&[CLUSTER]).start_with(|member| {
+        let member = Setup::of_relay(&[CLUSTER]).start_with(|member| {
             let relay = Relay::new(
                 member.node.clone(),
                 SourceCluster::new(client).with_prefix(prefix),

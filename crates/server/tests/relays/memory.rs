@@ -191,7 +191,7 @@ async fn uploads_that_were_lost_with_the_leader_of_the_source_hold_up_no_others(
 
     let memory = format!("--memory-bytes={}", 3 * BUFFER_BYTES);
     let mut layer = None;
-    let relay = Setup::new(&[CLUSTER, &memory])
+    let relay = Setup::of_relay(&[CLUSTER, &memory])
         .start_with(|member| {
             let source = SourceCluster::new(client.build().unwrap());
             let relay = Relay::new(member.node.clone(), source, RelayMetrics::default());

@@ -83,7 +83,7 @@ impl Pair {
         let client = credentials(client_through(&link, &source)).build().unwrap();
 
         let mut layer = None;
-        let setup = Setup::new(&[&[CLUSTER, "--member-id=0xf1"], flags].concat());
+        let setup = Setup::of_relay(&[&[CLUSTER, "--member-id=0xf1"], flags].concat());
         let relay = setup
             .start_with(|member| {
                 let relay = Relay::new(

@@ -5,7 +5,10 @@ go 1.27.0
 
 require (
 	go.etcd.io/etcd/client/pkg/v3 v3.7.3
+	k8s.io/api v0.38.0
+	k8s.io/apimachinery v0.38.0
 	k8s.io/apiserver v0.38.0
+	k8s.io/client-go v0.38.0
 )
 
 require (
@@ -76,9 +79,6 @@ require (
 	google.golang.org/protobuf v1.36.12 // indirect
 	gopkg.in/evanphx/json-patch.v4 v4.13.0 // indirect
 	gopkg.in/inf.v0 v0.9.1 // indirect
-	k8s.io/api v0.38.0 // indirect
-	k8s.io/apimachinery v0.38.0 // indirect
-	k8s.io/client-go v0.38.0 // indirect
 	k8s.io/component-base v0.38.0 // indirect
 	k8s.io/klog/v2 v2.140.0 // indirect
 	k8s.io/kube-openapi v0.0.0-20261014044854-ca3452a79603 // indirect

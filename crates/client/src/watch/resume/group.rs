@@ -523,11 +523,12 @@ impl WatcherGroup {
 
     /// Sets the member's version. If it could not be determined, it is requested again with the next progress
     /// notification.
-    pub(crate) fn version(&mut self, version: Option<ServerVersion>) {
+    pub(crate) fn version(&mut self, version: Option<ServerVersion>, now: Instant) {
         if let StreamState::Open(stream) = &mut self.stream {
             stream.version = version;
             stream.version_requested = false;
         }
+        self.send_creates(now);
     }
 
     /// Handles a stream that broke or could not be opened. Another one is opened after a pause. `last_heard` is the time
@@ -1031,8 +1032,11 @@ impl WatcherGroup {
                 without_cursor = Some(*id);
                 break;
             };
-            // The server's version may have arrived since the check.
             if watcher.compaction_check == CompactionCheck::Failed && stream.may_lose_deletes() {
+                // The version may yet show that the server has all events.
+                if stream.version_requested {
+                    continue;
+                }
                 create.start_revision -= 1;
             }
 

@@ -1,6 +1,6 @@
 // Package embed replaces etcd's package of the same name, with which the tests of Kubernetes start their servers.
 // It runs the program in the environment variable STENTOR_TEST_SERVER instead. If STENTOR_TEST_JOURNAL has the URL of a
-// database, each server is a cluster in it.
+// database, each server is a cluster in it. If STENTOR_TEST_AFTER_SKIP is set, each server has skipped revisions.
 package embed
 
 import (
@@ -87,6 +87,23 @@ func StartEtcd(c *Config) (*Etcd, error) {
 			return nil, fmt.Errorf("cannot create the journal: %v: %s", err, output)
 		}
 	}
+	etcd, err := start(c)
+	if err != nil || os.Getenv("STENTOR_TEST_AFTER_SKIP") == "" {
+		return etcd, err
+	}
+	etcd.Close()
+	return StartAfterReboot(c)
+}
+
+// StartAfterReboot starts a server that has run before, as if its machine had been rebooted.
+func StartAfterReboot(c *Config) (*Etcd, error) {
+	if err := os.Remove(filepath.Join(c.Dir, "data", "member", "boot")); err != nil {
+		return nil, err
+	}
+	return start(c)
+}
+
+func start(c *Config) (*Etcd, error) {
 	running, kill := context.WithCancel(context.Background())
 	etcd := &Etcd{&Server{kill, []string{c.ListenClientUrls[0].String()}}, make(chan error, 1)}
 	process := exec.CommandContext(running, os.Getenv("STENTOR_TEST_SERVER"), c.flags()...)

@@ -186,7 +186,7 @@ pub(super) fn expensive(method: &GrpcMethod) -> Vec<Expensive> {
         | ("Election", "Proclaim" | "Resign")
         | (
             "Introspection",
-            "Watchers" | "Clients" | "Replication" | "Diagnostics" | "Leases" | "Origin",
+            "Watchers" | "Clients" | "Replication" | "Diagnostics" | "Leases" | "Origin" | "Epochs",
         )
         | ("History", "Resolve") => {
             return vec![Expensive {

@@ -115,6 +115,7 @@ fn check_entries(lines: &[Value], expected: &[(String, String)], lease: &str) ->
     assert_eq!(
         others,
         [
+            "begin_epoch",
             "txn",
             "delete_range",
             "lease_grant",

@@ -311,9 +311,10 @@ async fn patroni_replaces_a_failed_postgresql_with_authentication() -> Result<()
     })
     .await?;
 
-    // The server forgets its tokens, so Patroni has to log in again.
-    server.stop().await?;
+    // The server forgets its tokens, so Patroni has to log in again. It also skips revisions.
+    server.reboot()?;
     server.restart()?;
+    ensure!(server.logged("skipping revisions") == 1);
 
     nodes[leader].kill()?;
     let insert = "INSERT INTO written VALUES (2)";

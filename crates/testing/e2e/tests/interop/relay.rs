@@ -1,12 +1,11 @@
 //! `stentor relay` in front of etcd: its clients see what clients of etcd see, whichever process is killed.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use stentor_client::{Client, ErrorKind, EventKind, KeyRange, Revision, Watch, WatchItem};
-use stentor_harness::process::{Server, Signal};
+use stentor_harness::process::{Rollback, Server, Signal};
 use stentor_harness::programs::{self, Release};
 
 use super::tool::CtlRunner;
@@ -221,16 +220,7 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same(
     client.put("db", "old").await?;
 
     // A copy of the data directory has the same cluster id, and the same lineage.
-    source.kill();
-    let backup = source.path("backup");
-    ensure!(
-        Command::new("cp")
-            .arg("-a")
-            .arg(source.data_dir())
-            .arg(&backup)
-            .status()?
-            .success()
-    );
+    source.copy_data()?;
     source.restart()?;
 
     client.get("db").await?;
@@ -240,8 +230,7 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same(
     events(&mut watch, seen).await?;
 
     relay.signal(Signal::STOP)?;
-    source.kill();
-    source.set_data_dir(backup);
+    source.roll_back(Rollback::WithoutTrace)?;
     source.restart()?;
     direct.put("db", "right").await?;
     direct.put("deployed", "true").await?;
@@ -255,7 +244,7 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same(
         Some(ErrorKind::Compacted)
     );
     assert_eq!(client.get("db").await?.context("no key")?.value(), "right");
-    relay.wait_for_log("the copy differs from the source in the key db")
+    relay.wait_for_log("starting again with an empty store")
 }
 
 with_each_server!(

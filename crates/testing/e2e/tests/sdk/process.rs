@@ -1,21 +1,17 @@
 //! The server of the client's tests as a process of Stentor or etcd, with two proxies in front of it.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use stentor_client::{Client, ClientBuilder};
 use stentor_harness::network::{Link, Proxy};
-use stentor_harness::process;
+use stentor_harness::process::{self, Rollback};
 use stentor_harness::programs::{self, Version};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::common::fixture::{self, Data, Server};
-
-/// Name of the copy of the data directory.
-const COPY: &str = "old-data";
 
 pub(crate) type Fixture = fixture::Fixture<Process>;
 
@@ -66,7 +62,7 @@ impl Process {
     /// Makes the copy that [`Data::RolledBack`] needs.
     pub(crate) async fn save_data(&mut self) -> Result<()> {
         self.process.stop().await?;
-        copy_directory(&self.process.data_dir(), &self.process.path(COPY))?;
+        self.process.copy_data()?;
         self.process.restart()
     }
 }
@@ -112,10 +108,7 @@ impl Server for Process {
         let directory = self.process.data_dir();
         match data {
             Data::Kept => {}
-            Data::RolledBack => {
-                std::fs::remove_dir_all(&directory)?;
-                copy_directory(&self.process.path(COPY), &directory)?;
-            }
+            Data::RolledBack => self.process.roll_back(Rollback::WithoutTrace)?,
             Data::Restored(number) => anyhow::bail!("there is no backup {number}"),
             Data::Lost => std::fs::remove_dir_all(&directory)?,
         }
@@ -128,17 +121,4 @@ impl Server for Process {
         }
         Ok(())
     }
-}
-
-fn copy_directory(from: &Path, to: &Path) -> Result<()> {
-    ensure!(
-        Command::new("cp")
-            .arg("-Rp")
-            .args([from, to])
-            .status()?
-            .success(),
-        "can't copy {}",
-        from.display()
-    );
-    Ok(())
 }

@@ -45,6 +45,13 @@ impl Setup {
         Setup::on_disks(Disks::new(), flags)
     }
 
+    /// Like [`Setup::new`], for the member that keeps the copy of a relay.
+    pub fn of_relay(flags: &[&str]) -> Setup {
+        let mut setup = Setup::new(flags);
+        setup.config.node.is_relay = true;
+        setup
+    }
+
     /// Uses these disks with their data.
     pub fn on_disks(disks: Disks, flags: &[&str]) -> Setup {
         let config = Config::from_flags(flags).unwrap();
@@ -152,8 +159,12 @@ impl Setup {
 /// Returns a deterministic source of random numbers.
 fn random(seed: u64) -> impl Fn() -> u64 {
     let drawn = AtomicU64::new(seed << 32);
-    // An odd factor spreads the count over all bits.
-    move || (drawn.fetch_add(1, Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    move || {
+        // An odd factor spreads the count over the high bits. Without them in the low bits, tokens would repeat.
+        let spread =
+            (drawn.fetch_add(1, Ordering::Relaxed) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        spread ^ (spread >> 32)
+    }
 }
 
 /// A running member that serves clients.

@@ -7,15 +7,26 @@ use super::*;
 /// Adds a watcher for a store at revision 20 that has compacted at 11, and whose member has a version. Returns the
 /// revisions that the group reads, and the revision from which it watches.
 fn reads_and_start(version: &str, start: i64) -> (Vec<i64>, i64) {
+    play(version, start, false)
+}
+
+/// If `is_late`, the version arrives after all else.
+fn play(version: &str, start: i64, is_late: bool) -> (Vec<i64>, i64) {
     let now = Instant::now();
     let mut group = new_group();
     add_watcher(&mut group, 0, StartPoint::From(at(start)), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
-    group.version(ServerVersion::parse(version));
+    if !is_late {
+        group.version(ServerVersion::parse(version), now);
+    }
 
     let mut reads = Vec::new();
     loop {
-        match group.next_action().unwrap() {
+        let action = group.next_action().or_else(|| {
+            group.version(ServerVersion::parse(version), now);
+            group.next_action()
+        });
+        match action.unwrap() {
             Action::Read {
                 number, at: past, ..
             } => {
@@ -49,4 +60,10 @@ fn other_watchers_start_at_their_cursor() {
     assert_eq!(reads_and_start("3.5.17", 12), (vec![0, 11], 12));
     assert_eq!(reads_and_start("3.5.17", 21), (vec![0], 21));
     assert_eq!(reads_and_start("3.5.18", 11), (vec![0], 11));
+}
+
+#[test]
+fn a_watcher_at_the_compacted_revision_waits_for_a_late_version() {
+    assert_eq!(play("3.7.0", 11, true).1, 11);
+    assert_eq!(play("3.5.17", 11, true).1, 10);
 }

@@ -238,7 +238,8 @@ impl Run {
                 Action::RequestVersion => {
                     let is_told = self.below(4) > 0;
                     let version = self.stream.as_ref().and_then(|stream| stream.version);
-                    self.group.version(if is_told { version } else { None });
+                    self.group
+                        .version(if is_told { version } else { None }, self.now);
                 }
                 Action::CheckMember { .. } => {
                     self.reached.count("members of silent streams checked", 1)
@@ -798,7 +799,7 @@ fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
     let mut group = new_group();
     add_watcher(&mut group, 0, StartPoint::From(at(90)), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
-    group.version(ServerVersion::parse("3.7.0"));
+    group.version(ServerVersion::parse("3.7.0"), now);
 
     for _ in 0..100 {
         group.request_progress(now);
@@ -844,7 +845,7 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     let mut group = new_group();
     add_watcher(&mut group, 0, StartPoint::Now, now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
-    group.version(ServerVersion::parse("3.7.0"));
+    group.version(ServerVersion::parse("3.7.0"), now);
     group.handle_read_result(1, &store_at(at(100), CLUSTER), now);
     group.received(created(0, 100), now);
 

@@ -16,7 +16,7 @@ fn creating(spec: Spec, now: Instant) -> (WatcherGroup, WatchBuffer) {
     let mut group = new_group();
     group.add(0, Watcher::new(spec, buffer.clone()), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
-    group.version(ServerVersion::parse("3.7.0"));
+    group.version(ServerVersion::parse("3.7.0"), now);
     group.handle_read_result(1, &store_at(at(20), CLUSTER), now);
 
     assert_eq!(requested_starts(&mut group), [11]);
@@ -101,7 +101,7 @@ fn nothing_of_an_invalid_response_is_delivered_and_its_events_are_requested_agai
         now = group.wake_at().unwrap();
         group.tick(now);
         group.opened(Endpoint::parse("a:1").unwrap(), now);
-        group.version(ServerVersion::parse("3.7.0"));
+        group.version(ServerVersion::parse("3.7.0"), now);
         group.handle_read_result(2, &store_at(at(20), CLUSTER), now);
         assert_eq!(requested_starts(&mut group), [12], "{what}");
 

@@ -52,7 +52,7 @@ impl Scenario {
             match action {
                 Action::Open => {}
                 Action::Send(request) => self.stream.request(&self.store, request),
-                Action::RequestVersion => self.group.version(self.stream.version),
+                Action::RequestVersion => self.group.version(self.stream.version, self.now),
                 Action::Read { number, .. } => {
                     let current = Revision::new(self.store.current()).unwrap();
                     self.group.handle_read_result(

@@ -170,6 +170,7 @@ impl Twins {
                 .await
                 .map_err(|error| error.kind)?;
             *server = std::mem::take(&mut response.server);
+            response.tables = 0;
             response
                 .heartbeats
                 .retain(|heartbeat| heartbeat.member != exchange.member);
