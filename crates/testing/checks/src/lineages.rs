@@ -41,10 +41,14 @@ impl Lineages {
 
     /// Returns the number of the lineage that has a revision, or would have it if it continued.
     pub fn number(&self, revision: i64) -> usize {
-        self.0
-            .iter()
-            .rposition(|log| log.base <= revision)
-            .unwrap_or_default()
+        // A lineage that outlives a mistaken fork may skip above the revisions of that fork.
+        let last_jump = |number: &usize| {
+            let log = &self.0[*number];
+            let targets = log.skips.iter().map(|skip| skip.end).chain([log.base]);
+            targets.filter(|target| *target <= revision).max()
+        };
+        let begun = (0..self.0.len()).filter(|number| last_jump(number).is_some());
+        begun.max_by_key(last_jump).unwrap_or_default()
     }
 
     /// Returns the log of [that lineage](Lineages::number).

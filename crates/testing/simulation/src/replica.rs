@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 
 use stentor_checks::lineages::Origin;
-use stentor_checks::log::{Pair, Published};
+use stentor_checks::log::{Log, Pair, Published};
 use stentor_checks::perform::pairs;
 use stentor_mvcc::{Commit, Observer, Record};
 use stentor_proto::etcdserverpb::RangeRequest;
@@ -75,9 +75,19 @@ impl Observer for ReplicaChecker {
 }
 
 impl WorldState {
+    /// Returns the log of a store's lineage, which may not have the store's last skip yet.
+    fn log_of(&self, view: &StateView) -> &Log {
+        let has_entered = |log: &&Log| {
+            Revision::new(log.base)
+                .is_some_and(|base| base <= view.revision() && !view.skips().contains(base))
+        };
+        let logs = self.lineages.logs();
+        logs.iter().rfind(has_entered).unwrap_or(&logs[0])
+    }
+
     /// Records the entries that were committed before a crash, and applied during startup.
     fn check_start(&mut self, view: &StateView) -> Result<(), String> {
-        let published = self.lineages.of(view.revision().get()).revision;
+        let published = self.log_of(view).revision;
         let Some(from) = Revision::new(published + 1).filter(|from| *from <= view.revision())
         else {
             return Ok(());
@@ -117,7 +127,7 @@ impl WorldState {
         }
 
         // A lease may expire in the same group of entries that begins a lineage.
-        let newest = self.lineages.of(revision).revision.max(last + 1);
+        let newest = self.log_of(view).revision.max(last + 1);
         if let Some(base) = commit.compacted
             && base.get() > newest
         {
@@ -128,7 +138,7 @@ impl WorldState {
         }
 
         // Changes before a lineage were either published in their own, or never committed.
-        let last = last.max(self.lineages.of(revision).base);
+        let last = last.max(self.log_of(view).base);
         self.publish_after(last, &commit.records, view)
     }
 

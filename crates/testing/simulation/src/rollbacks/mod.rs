@@ -354,6 +354,10 @@ impl RollbackRun {
             self.until_all_vouch()?;
             self.kill(&[host]);
             self.world.lock().hosts[host].disks.reboot();
+            // A reboot takes longer than an election.
+            self.until("the others elect no leader", |state, _| {
+                state.leader().is_some()
+            })?;
             self.start(&[host])?;
         }
 
