@@ -9,6 +9,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use stentor_client::{Client, KeyRange, LeaseId, Revision};
+use stentor_harness::in_process::TestMember;
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::event::EventType;
@@ -96,6 +97,14 @@ impl Copy {
         };
         self.relay.node().view().range(&all).unwrap().kvs
     }
+}
+
+/// Starts a source whose ids and epochs are the same each time, so that only its keys can tell it from an earlier one.
+async fn source_like_etcd() -> (TestMember, Client) {
+    let source = TestMember::start(&[]).await;
+    let port = source.port();
+    let client = Client::builder(["source:1"]).connector(move |_| std::future::ready(port.connect()));
+    (source, client.build().unwrap())
 }
 
 fn key(random: &mut StdRng) -> String {
@@ -320,26 +329,24 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() {
-    async fn source_with(value: &'static str) -> TestServer {
-        let source = TestServer::start_with(&["--cluster-id=0xc1"])
-            .await
-            .unwrap();
-        source.put("old", value).await.unwrap();
+    async fn source_with(value: &'static str) -> (TestMember, Client) {
+        let (source, client) = source_like_etcd().await;
+        source.put("old", value).await;
         // Pushes the key out of the recent changes, which are compared separately.
         for _ in 0..100 {
-            source.put("other", "v").await.unwrap();
+            source.put("other", "v").await;
         }
-        source
+        (source, client)
     }
 
-    let original = source_with("1").await;
+    let (_original, client) = source_with("1").await;
     let disks = Disks::new();
-    let copy = Copy::ready(&original, &disks).await;
-    copy.catch_up(&original).await;
+    let copy = Copy::of(SourceCluster::new(client), &disks).await;
+    copy.relay.ready().await;
     copy.end(&disks).await;
 
-    let restored = source_with("2").await;
-    let mut copy = Copy::start(&restored, &disks).await;
+    let (_restored, client) = source_with("2").await;
+    let mut copy = Copy::of(SourceCluster::new(client), &disks).await;
     let error = copy.failed().await;
     assert!(
         matches!(error, CopyError::Restored(_)) && error.needs_new_copy(),
@@ -494,22 +501,19 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
     /// Starts a source with three keys and further changes. A change without a value deletes its key.
-    async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> TestServer {
-        // etcd keeps its cluster id if it is restored with the same flags.
-        let source = TestServer::start_with(&["--cluster-id=0xc1"])
-            .await
-            .unwrap();
+    async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> (TestMember, Client) {
+        let (source, client) = source_like_etcd().await;
         for (key, value) in ["/p/a", "/p/b", "/p/c"]
             .map(|key| (key, Some("old")))
             .iter()
             .chain(changes)
         {
             match value {
-                Some(value) => drop(source.client().put(*key, *value).await.unwrap()),
-                None => drop(source.client().delete(*key).await.unwrap()),
+                Some(value) => drop(client.put(*key, *value).await.unwrap()),
+                None => drop(client.delete(*key).await.unwrap()),
             }
         }
-        source
+        (source, client)
     }
 
     let other = ("other", Some(""));
@@ -525,23 +529,24 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
 
     for (lost, instead) in cases {
         let disks = Disks::new();
-        let relay = async |source: &TestServer| {
+        let relay = async |client| {
             Copy::of(
-                SourceCluster::new(source.client()).with_prefix("/p/"),
+                SourceCluster::new(client).with_prefix("/p/"),
                 &disks,
             )
             .await
         };
 
-        let original = source_with(&[lost, other]).await;
-        let copy = relay(&original).await;
+        let (_original, client) = source_with(&[lost, other]).await;
+        let copy = relay(client).await;
         copy.relay.ready().await;
         copy.end(&disks).await;
 
-        let restored = source_with(&[instead, other, other]).await;
-        let mut copy = relay(&restored).await;
+        let (restored, client) = source_with(&[instead, other, other]).await;
+        let mut copy = relay(client).await;
         if lost == instead {
-            copy.catch_up(&restored).await;
+            let newest = Revision::new(restored.revision()).unwrap();
+            tokio::time::timeout(TIMEOUT, copy.relay.reached(newest)).await.unwrap();
         } else {
             let error = copy.failed().await;
             assert!(

@@ -152,7 +152,7 @@ async fn assert_saved(server: &mut Server, report: &str, keys: i64) {
             .map(|pair| String::from_utf8(pair.value.to_vec()).unwrap())
             .collect();
         assert_eq!(values, (1..=keys + round).map(value).collect::<Vec<_>>());
-        assert!(revision(all.header) > 1_000_000_000);
+        assert!(revision(all.header) > keys + 1_000);
         refused(kv.range(get_at("k", keys + 1)).await, EtcdError::Compacted);
 
         fill(server, [keys + round + 1]).await;

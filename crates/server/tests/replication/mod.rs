@@ -94,12 +94,12 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     assert_eq!(hash_of(&server), hash);
     assert_eq!(after.leases().iter().count(), 1);
     assert_eq!(after.all_alarms().count(), 1);
-    // The election has added one entry.
+    // The election has added its own entry, and that of the epoch.
     assert_eq!(
         after.applied(),
         LogPosition {
             term: term + 1,
-            index: applied.index + 1
+            index: applied.index + 2
         }
     );
     assert_eq!(server.node.leadership.term(), term + 1);
@@ -295,8 +295,8 @@ async fn the_received_store_that_matches_the_log_is_used() {
     .unwrap();
     assert_eq!(
         server.node.view().applied().index,
-        1_001,
-        "the election's entry"
+        1_003,
+        "the entries of the election, the version and the epoch"
     );
 }
 
@@ -366,8 +366,8 @@ async fn a_store_without_a_log_gets_one() {
     );
     assert_eq!(
         server.node.view().applied().index,
-        position.index + 1,
-        "the election's entry"
+        position.index + 3,
+        "the entries of the election, the version and the epoch"
     );
 
     server.put("more", "v").await;

@@ -215,7 +215,7 @@ async fn run_member(
         let state = world.lock();
         state.hosts[number].may_create_rival(state.settings)
     };
-    if may_create_rival && node.view().members().iter().count() == 1 {
+    if may_create_rival && !has_journal && node.view().members().iter().count() == 1 {
         return run_rival(world, number, &member, early).await;
     }
 

@@ -3,6 +3,7 @@
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Processes, READY, Server, ctl_command};
 use stentor_harness::programs::stentorctl;
+use stentor_proto::EtcdError;
 use stentor_proto::peerpb::MembersRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use tokio::time::{Instant, sleep, timeout};
@@ -12,8 +13,8 @@ use super::{
     POLL_INTERVAL, QUICK, Written, connect, files, replace, salvage, set_aside, start_three,
     stentor,
 };
-use crate::harness::{TIMEOUT, status};
-use crate::{http_get, stop, unstarted};
+use crate::harness::{TIMEOUT, get_at, refused, status};
+use crate::{http_get, kv, stop, unstarted};
 
 const OUTDATED: &str = "this member has an older copy of its data";
 
@@ -26,6 +27,12 @@ fn take_copy(server: &mut Server) {
 fn put_back(server: &mut Server) {
     server.kill();
     replace(&server.member_dir(), &server.path("copy"));
+}
+
+/// Asserts that a new lineage has begun, whose clients must list their keys again.
+async fn assert_history_is_gone(server: &Server) {
+    let read = kv(server).await.range(get_at("k", 2)).await;
+    refused(read, EtcdError::Compacted);
 }
 
 /// Copies a member and starts it again. Returns once the next member knows that the copy is outdated.
@@ -92,10 +99,7 @@ async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
     let (mut three, mut written) = with_abandoned_history().await;
     three[0].restart().unwrap();
     written.is_served_by(&mut three[0]).await;
-    assert!(
-        written.put(&three[0], 0).await > 1_000_000,
-        "its clients must list again"
-    );
+    assert_history_is_gone(&three[0]).await;
 }
 
 /// Returns the report of `stentorctl doctor`.
@@ -257,10 +261,8 @@ async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
             written.is_served_by(server).await;
         }
 
-        assert!(
-            written.put(&three[0], 0).await > 1_000_000,
-            "the two others may have acknowledged more"
-        );
+        // The two others may have acknowledged more.
+        assert_history_is_gone(&three[0]).await;
         three[0].wait_for_log("authentication is OFF").unwrap();
     }
 }
@@ -281,5 +283,6 @@ async fn the_newest_of_three_copies_begins_a_new_lineage() {
         written.is_served_by(server).await;
         assert!(set_aside(server).is_empty());
     }
-    assert!(written.put(&three[0], 0).await > lost + 1_000_000);
+    assert!(written.put(&three[0], 0).await > lost + 1);
+    assert_history_is_gone(&three[0]).await;
 }

@@ -425,7 +425,7 @@ fn contradicts(
         // start over.
         return Ok(false);
     }
-    if snapshot.revision() < at {
+    if snapshot.revision() < at || snapshot.skips().contains(at) {
         return Ok(true);
     }
 
