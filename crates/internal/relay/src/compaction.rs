@@ -44,22 +44,29 @@ pub(crate) async fn oldest_revision(source: &SourceCluster, from: Revision) -> R
         return Ok(from);
     }
 
-    // A skipped revision can't be read either, so the search takes the end of its skip for it.
+    // A skipped revision can't be read either, so the search counts only the others.
     let skips = source.skips().await?;
-    let mut oldest = from;
+    let mut compacted = from;
     // Repeat the search if the source was compacted again in the meantime.
-    while !source.has_revision(skips.round_up(oldest)).await? {
-        let mut compacted = oldest;
-        oldest = source.newest().await?.revision();
-
-        while compacted.next() < oldest {
-            let middle = Revision::new(compacted.get().midpoint(oldest.get())).unwrap_or(oldest);
-            if source.has_revision(skips.round_up(middle)).await? {
+    loop {
+        let mut oldest = source.newest().await?.revision();
+        while let distance @ 2.. = skips.count(compacted, oldest) {
+            let middle = skips.step(compacted, distance.cast_signed() / 2);
+            if source.has_revision(middle).await? {
                 oldest = middle;
             } else {
                 compacted = middle;
             }
         }
+
+        // The end of a skip has no changes, so the search passes over it.
+        let before = oldest.previous();
+        if before > compacted && skips.lead_to(before) && source.has_revision(before).await? {
+            return Ok(before);
+        }
+        if source.has_revision(oldest).await? {
+            return Ok(oldest);
+        }
+        compacted = oldest;
     }
-    Ok(skips.round_up(oldest))
 }

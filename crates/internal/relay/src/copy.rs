@@ -90,7 +90,7 @@ impl CopyError {
 }
 
 /// What preceded a watch of the source, which determines how much must be verified.
-#[derive(PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 enum WatchStart {
     /// The source was just listed, so no comparison of all keys is needed.
     AfterList,
@@ -280,7 +280,9 @@ async fn copy_changes(
     watch_start: WatchStart,
 ) -> Result<Infallible, AttemptError> {
     check_not_restored(relay, watch_start).await?;
-    epochs::copy(relay, watch.epoch(), relay.revision()).await?;
+    if watch_start != WatchStart::AfterList {
+        epochs::copy_current(relay, relay.revision()).await?;
+    }
     relay.set_connected(true);
 
     let mut changes = PendingChanges::default();

@@ -29,14 +29,26 @@ impl SourceCluster {
     }
 }
 
+/// Like [`copy()`], for the source's current epoch. A read names that even if a watch doesn't.
+pub(crate) async fn copy_current(relay: &Relay, revision: Revision) -> Result<(), AttemptError> {
+    let epoch = relay.source().newest().await?.epoch();
+    copy(relay, epoch, revision).await
+}
+
 /// Makes sure that the copy has the epoch which the source has named for a revision. Call it before the copy advances
 /// to that revision.
+///
+/// `epoch` is 0 if the source has named none. A relay does that for the changes that it passes on without having them.
 pub(crate) async fn copy(
     relay: &Relay,
     epoch: u64,
     revision: Revision,
 ) -> Result<(), AttemptError> {
-    if epoch == 0 || relay.node().view().has_epoch(epoch) {
+    let is_known = match epoch {
+        0 => relay.node().view().epoch() == 0,
+        epoch => relay.node().view().has_epoch(epoch),
+    };
+    if is_known {
         return Ok(());
     }
 
@@ -44,7 +56,7 @@ pub(crate) async fn copy(
     if of_source.header.is_none() {
         return Ok(());
     }
-    if !of_source.continues(epoch, revision) {
+    if epoch != 0 && !of_source.continues(epoch, revision) {
         return Err(CopyError::Restored(revision).into());
     }
 

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::compaction::oldest_revision;
 use crate::copy::{self, CopyError, PendingChanges};
+use crate::epochs;
 use crate::pair::to_wire;
 use crate::prefix::REPEAT_INTERVAL;
 use crate::relay::Relay;
@@ -113,6 +114,11 @@ impl<'a> InitialList<'a> {
             is_interrupted: false,
             progress_requested: Instant::now(),
         };
+        // The source may compact an old revision at any moment. A watch that is opened after the list would then fail
+        // only once the copy is made.
+        if revision < newest {
+            list.watch = Some(copy::watch(relay, revision).await?);
+        }
         list.read_pages().await?;
 
         // Pages that were read at a later revision omit the pairs that changed in between. Wait until the watch has
@@ -136,7 +142,7 @@ impl<'a> InitialList<'a> {
                 Ok(page) => {
                     let is_last = pages.is_terminated();
                     self.last_page_revision = self.last_page_revision.max(pages.revision());
-                    if !is_last && self.watch.is_none() {
+                    if !is_last && progress.is_none() {
                         progress = Some(self.begin_watch().await?);
                     }
 
@@ -174,7 +180,9 @@ impl<'a> InitialList<'a> {
 
     /// Starts the watch that a list of several pages needs. Returns a log for the progress of that list.
     async fn begin_watch(&mut self) -> Result<ProgressLog, Error> {
-        self.watch = Some(copy::watch(self.relay, self.revision).await?);
+        if self.watch.is_none() {
+            self.watch = Some(copy::watch(self.relay, self.revision).await?);
+        }
 
         let source = self.relay.source();
         let keys = source.client().count(source.keys()).await.unwrap_or(0);
@@ -258,6 +266,15 @@ impl<'a> InitialList<'a> {
 
     /// Applies the last events, which completes the copy.
     async fn finish(&mut self, events: Vec<Event>) -> Result<Listed, CopyError> {
+        // A complete copy serves watchers, so it must know the skips in its history.
+        loop {
+            match epochs::copy_current(self.relay, self.spooled_revision).await {
+                Ok(()) => break,
+                Err(AttemptError::Source(error)) => copy::pause_or_fail(self.relay, error).await?,
+                Err(AttemptError::Copy(error)) => return Err(error),
+            }
+        }
+
         let last = Relayed {
             revision: self.spooled_revision.get(),
             events,

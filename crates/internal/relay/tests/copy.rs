@@ -103,7 +103,8 @@ impl Copy {
 async fn source_like_etcd() -> (TestMember, Client) {
     let source = TestMember::start(&[]).await;
     let port = source.port();
-    let client = Client::builder(["source:1"]).connector(move |_| std::future::ready(port.connect()));
+    let client =
+        Client::builder(["source:1"]).connector(move |_| std::future::ready(port.connect()));
     (source, client.build().unwrap())
 }
 
@@ -529,13 +530,8 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
 
     for (lost, instead) in cases {
         let disks = Disks::new();
-        let relay = async |client| {
-            Copy::of(
-                SourceCluster::new(client).with_prefix("/p/"),
-                &disks,
-            )
-            .await
-        };
+        let relay =
+            async |client| Copy::of(SourceCluster::new(client).with_prefix("/p/"), &disks).await;
 
         let (_original, client) = source_with(&[lost, other]).await;
         let copy = relay(client).await;
@@ -546,7 +542,9 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         let mut copy = relay(client).await;
         if lost == instead {
             let newest = Revision::new(restored.revision()).unwrap();
-            tokio::time::timeout(TIMEOUT, copy.relay.reached(newest)).await.unwrap();
+            tokio::time::timeout(TIMEOUT, copy.relay.reached(newest))
+                .await
+                .unwrap();
         } else {
             let error = copy.failed().await;
             assert!(
