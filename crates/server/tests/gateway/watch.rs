@@ -166,6 +166,7 @@ async fn a_subscriber_that_resumes_gets_a_mark_once_it_has_caught_up() {
             "synced 5",
         ])
         .await;
+    assert!(behind.position.starts_with("5~"), "no epoch after events");
     server.put("other", "").await;
     behind.expect(&["heartbeat"]).await;
 

@@ -119,10 +119,7 @@ impl FollowedStore {
         let requests = stream::iter([create]).chain(progress);
         let body = Body::from_stream(requests.map(Ok::<_, Infallible>));
 
-        let mut store = self.clone();
-        let headers = &mut store.request.headers;
-        headers.insert(WITH_EPOCH_METADATA, HeaderValue::from_static("true"));
-        let responses = store.call(WATCH, body).await?;
+        let responses = self.call(WATCH, body).await?;
         Ok(WatchReader::new(responses, after, target, caught_up))
     }
 
@@ -218,10 +215,10 @@ impl FollowedStore {
     /// Starts a call, and waits until its first response begins.
     async fn call(&self, path: &'static str, body: Body) -> Result<CallResponses, Status> {
         let mut request = call::request(self.request.clone(), path, body)?;
+        let metadata = request.headers_mut();
         // Require a leader, since a member without one would send nothing but heartbeats.
-        request
-            .headers_mut()
-            .insert(HAS_LEADER, HeaderValue::from_static("true"));
+        metadata.insert(HAS_LEADER, HeaderValue::from_static("true"));
+        metadata.insert(WITH_EPOCH_METADATA, HeaderValue::from_static("true"));
 
         let mut responses = match CallResponses::of(self.grpc.clone(), request).await {
             // Report a learner's refusal as Unavailable, so that the client tries another member instead of giving up.
