@@ -20,7 +20,7 @@ pub enum Error {
     },
     /// The store has skipped the revision. A client may have seen it before writes were lost.
     #[error(
-        "revision {revision} was skipped, as after a restore, so its state is unknown: choose the revision of a change"
+        "revision {revision} was skipped with others around it, after a reboot or a restore: choose the revision of a change"
     )]
     Skipped {
         /// The revision that was asked for.

@@ -199,6 +199,10 @@ async fn a_needless_skip_is_harmless() {
     // A job that keeps the last 100 revisions names a skipped one.
     compact(channel(&server).await, skipped_to - 99).await;
     kv.range(get_at("k", skipped_to)).await.unwrap();
+    let mut too_early = ctl_command(programs::stentorctl());
+    too_early.args(["--endpoints", &server.endpoint(), "get", "k", "--at", "1h"]);
+    let refusal = to_text(&too_early.output().unwrap().stderr);
+    assert!(refusal.contains("history starts at"), "{refusal}");
     assert_eq!(watch_from(&server, last + 1).await, event("third"));
 }
 

@@ -166,13 +166,19 @@ pub(crate) fn oldest_from(view: &View, revision: Revision) -> Result<Stamp, crat
         });
     }
 
+    // The end of a skip has no changes. Its state was current by the time of the next change, or else of the last one.
+    let (end, unknown_ms) = if view.skips().lead_to(revision) {
+        (view.revision().next(), view.latest_unix_ms())
+    } else {
+        (revision.next(), 0)
+    };
     let first = view
-        .records_between(revision.into(), revision.next().into())?
+        .records_between(revision.into(), end.into())?
         .next()
         .transpose()?;
     Ok(Stamp {
         revision,
-        unix_ms: first.map_or(0, |record| record.time_unix_ms),
+        unix_ms: first.map_or(unknown_ms, |record| record.time_unix_ms),
     })
 }
 

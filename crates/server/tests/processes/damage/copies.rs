@@ -96,7 +96,7 @@ async fn with_abandoned_history() -> (Vec<Server>, Written) {
 
 #[tokio::test]
 async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
-    let (mut three, mut written) = with_abandoned_history().await;
+    let (mut three, written) = with_abandoned_history().await;
     three[0].restart().unwrap();
     written.is_served_by(&mut three[0]).await;
     assert_history_is_gone(&three[0]).await;

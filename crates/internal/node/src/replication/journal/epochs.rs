@@ -22,7 +22,7 @@ pub(super) async fn begin_at_start(node: &Node, journal: &Journal) -> Result<(),
     if skips {
         info!(
             "skipping revisions, since the database was restarted or restored while no member was running, and could \
-             be an older copy"
+             be an older copy: this discards no history"
         );
     }
     begin(node, database, skips).await

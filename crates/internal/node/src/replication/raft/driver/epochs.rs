@@ -101,7 +101,7 @@ impl Driver {
         self.election.needs_epoch = false;
         if skips {
             info!(
-                "skipping revisions, since the data could be an older copy, as after any reboot of most voters"
+                "skipping revisions, since a reboot or a copy of the files could hide a rollback: this discards no history"
             );
         }
     }
