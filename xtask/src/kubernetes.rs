@@ -28,6 +28,14 @@ const EXPECT_CANCELLATION: &str =
 /// an event without its previous value. See prev-kv-compacted in docs/reference/differences.md.
 const EXPECTS_LOST_VALUE: &str = "^TestWatch$/^WatchFromZero$";
 
+/// Tests that have the revisions of a new store in their code, and so are left out after a skip.
+const EXPECT_NEW_STORE: [&str; 4] = [
+    "^TestCorrectness$",
+    "^TestDryRun(Update|Delete)ReturnsObject$",
+    "^TestTooLargeResourceVersionErrorForWatchList$",
+    "^TestWatch$/././^WatchSemantics$/,_sendInitialEvents=false,_RV=1$",
+];
+
 pub(crate) const USAGE: &str = "[--server PATH] [--postgres | --after-skip | --informer] [FILTER]
 
   --server      Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
@@ -86,9 +94,14 @@ fn test_storage(servers: &Servers, filter: &str) -> Result<()> {
     let mut result = Ok(());
     for package in PACKAGES {
         let mut go = go_test(package, filter)?;
+        let mut left_out = Vec::new();
         if package == PACKAGES[0] {
-            go.arg(format!("-skip={EXPECTS_LOST_VALUE}|{EXPECT_CANCELLATION}"));
+            left_out.extend([EXPECTS_LOST_VALUE, EXPECT_CANCELLATION]);
         }
+        if servers.after_skip {
+            left_out.extend(EXPECT_NEW_STORE);
+        }
+        go.arg(format!("-skip={}", left_out.join("|")));
         // Continue with the other packages after a failure.
         result = machine::run(&mut go).and(result);
     }

@@ -39,6 +39,11 @@ impl Lineages {
         &self.0
     }
 
+    /// Returns the log of the lineage that has begun last.
+    pub fn newest(&self) -> &Log {
+        &self.0[self.0.len() - 1]
+    }
+
     /// Returns the number of the lineage that has a revision, or would have it if it continued.
     pub fn number(&self, revision: i64) -> usize {
         // A lineage that outlives a mistaken fork may skip above the revisions of that fork.

@@ -401,8 +401,9 @@ impl Incidents {
                 steps.extend([
                     IncidentStep::Harm(host, Harm::LoseDisk),
                     IncidentStep::Start(host),
-                    IncidentStep::AwaitHealth(host),
                 ]);
+                // The others stay out of service until they have heard that the fork is gone.
+                steps.extend(voters.iter().copied().map(IncidentStep::AwaitHealth));
                 return Some(steps);
             }
             1 => {
@@ -478,7 +479,7 @@ impl Incidents {
             IncidentStep::AwaitLineage => return Ok(state.next_lineage.is_none()),
             IncidentStep::Retire(host) => state.hosts[host].replace(HostRole::Empty, Disks::new()),
             IncidentStep::Adopt => {
-                state.in_use = state.lineages.of(i64::MAX).base;
+                state.in_use = state.lineages.newest().base;
                 state.regrows = true;
             }
             IncidentStep::Scrub(host) => {

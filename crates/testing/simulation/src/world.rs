@@ -29,6 +29,11 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct SimulatedWorld(Arc<Mutex<WorldState>>);
 
+/// The number of revisions that a store skips if its clock is wrong, and that each millisecond stands for otherwise. See
+/// docs/design/rollbacks.md.
+const BLIND_SKIP: i64 = 1_000_000_000;
+const REVISIONS_PER_MS: i64 = 100;
+
 /// The shared state of a run.
 pub(crate) struct WorldState {
     pub(crate) lineages: Lineages,
@@ -348,10 +353,13 @@ impl WorldState {
     }
 
     /// Allows a lineage to begin. Its revisions come from a clock, so more time must have passed since the previous
-    /// one than the clocks can be wrong by.
+    /// one than the clocks can be wrong by, and than skips with a wrong clock have run ahead.
     pub(crate) fn expect_lineage(&mut self, origin: Origin, is_stray: bool) {
         self.next_lineage = Some((origin, is_stray));
-        let skip = 2 * self.settings.max_clock_error_ms as i64;
+        let skips = self.lineages.logs().iter().flat_map(|log| &log.skips);
+        let blind_skips = skips.filter(|skip| skip.end - skip.start == BLIND_SKIP);
+        let ahead_ms = blind_skips.count() as i64 * BLIND_SKIP / REVISIONS_PER_MS;
+        let skip = 2 * self.settings.max_clock_error_ms as i64 + ahead_ms;
         self.skipped_ms += skip;
         for host in &self.hosts {
             host.clock_ms.fetch_add(skip, Ordering::Relaxed);
@@ -360,7 +368,12 @@ impl WorldState {
 
     /// Sets a wall clock to the right time or a wrong one. Returns its error in milliseconds.
     pub(crate) fn set_clock(&mut self, host: usize, random: &mut Random) -> i64 {
-        let most = self.settings.max_clock_error_ms;
+        // After a skip, a lineage begins high enough only if the clocks are right. That is a known exception.
+        let has_skipped = self.lineages.logs().iter().any(|log| !log.skips.is_empty());
+        let most = match self.next_lineage {
+            Some(_) if has_skipped => 0,
+            _ => self.settings.max_clock_error_ms,
+        };
         let error = if random.one_in(2) {
             0
         } else {
@@ -403,9 +416,11 @@ impl WorldState {
         }
     }
 
-    /// Returns whether a revision belongs to a lineage that runs next to the one in use.
+    /// Returns whether a revision belongs to a lineage that runs next to the one in use, or has skipped above one.
     fn is_stray(&self, revision: i64) -> bool {
-        self.lineages.of(revision).base > self.in_use
+        let newest = self.lineages.newest().base;
+        let is_above_stray = self.has_incident && self.in_use < newest && newest <= revision;
+        self.lineages.of(revision).base > self.in_use || is_above_stray
     }
 
     /// Records that a client has learned of a revision.

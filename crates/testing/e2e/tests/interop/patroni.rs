@@ -120,7 +120,8 @@ impl Node {
         command.args([flag, "unshare"]);
         command
             .args(UNSHARE)
-            .args(["python3", "-m", "patroni"])
+            // As process 1, Patroni would fork in a way that fails since Python 3.14.
+            .args(["sh", "-c", "python3 -m patroni \"$0\"; exit"])
             .arg(self.directory.path().join("patroni.yml"));
         command
             .env("PYTHONPATH", &self.packages)
