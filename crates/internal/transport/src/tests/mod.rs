@@ -5,6 +5,7 @@ mod budget;
 mod calls;
 mod limits;
 mod messages;
+mod resets;
 mod stopping;
 mod styles;
 mod windows;

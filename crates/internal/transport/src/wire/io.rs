@@ -39,11 +39,16 @@ const _: () = assert!(BULK_BYTES < GATHERED_BYTES);
 /// Memory that is charged for the headers of a response, with their stream.
 const HEADERS_BYTES: usize = 1 << 10;
 
+/// Number of calls after which a poll of the connection reads no more. h2 reads all that it can before it lets the server
+/// accept a call, which after a pause of the server is a whole socket buffer.
+pub(crate) const CALLS_PER_POLL: usize = 1024;
+
 /// Wraps an accepted stream:
 ///
 /// - Batches writes. System calls are the most expensive part of delivering an event, and the HTTP/2 library makes one
 ///   for each larger frame. This wrapper collects its writes, and delays the flush by one poll of the connection's task
 ///   if there is much data or several streams are open, so that streams woken by the same commit can add their frames.
+/// - Lets the server accept calls before it reads many more.
 /// - Counts pings, and closes the connection if there are too many.
 /// - Charges calls that begin while the client reads nothing. Even a refusal stays in the HTTP/2 library until it is sent.
 /// - Detects the end of the handshake.
@@ -61,6 +66,9 @@ pub(crate) struct ServerIo {
     /// Bytes that were read to detect the protocol, and not passed on yet.
     first_bytes: Bytes,
     inbound: Inbound,
+    /// The [poll](ConnectionState::polls) of the last read, and the number of calls that began in it.
+    read_in_poll: usize,
+    calls_in_poll: usize,
     outbound_frames: FrameScanner,
     pings: PingRule,
     has_too_many_pings: bool,
@@ -98,6 +106,8 @@ impl ServerIo {
             protocol,
             first_bytes,
             inbound: Inbound::default(),
+            read_in_poll: 0,
+            calls_in_poll: 0,
             outbound_frames: FrameScanner::default(),
             pings,
             has_too_many_pings: false,
@@ -129,6 +139,20 @@ impl ServerIo {
         true
     }
 
+    /// Returns whether reading has to wait for the next poll of the connection.
+    fn try_delay_read(&mut self, cx: &mut Context<'_>) -> bool {
+        let poll = self.state.polls.load(Relaxed);
+        if std::mem::replace(&mut self.read_in_poll, poll) != poll {
+            self.calls_in_poll = 0;
+        }
+        if self.calls_in_poll < CALLS_PER_POLL {
+            return false;
+        }
+
+        cx.waker().wake_by_ref();
+        true
+    }
+
     /// Processes the newly read bytes, which start at `start` in `buf`.
     fn inspect_read(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
         self.state.set_has_read();
@@ -138,6 +162,7 @@ impl ServerIo {
 
             match frame.kind {
                 frames::HEADERS => {
+                    self.calls_in_poll += 1;
                     if let Some(backlog_charge) = &mut self.backlog_charge {
                         backlog_charge.set(backlog_charge.bytes() + HEADERS_BYTES);
                     }
@@ -222,6 +247,10 @@ impl AsyncRead for ServerIo {
 
         if this.protocol == Protocol::Http1 {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
+        }
+
+        if this.try_delay_read(cx) {
+            return Poll::Pending;
         }
 
         let filled_before = buf.filled().len();

@@ -4,35 +4,38 @@
 
 mod keepalive;
 mod request;
+mod resets;
 mod response;
 mod window;
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
+use h2::{Reason, RecvStream};
 use http::Request;
+use tokio::time::Instant;
 
 use self::keepalive::Keepalive;
 use self::request::Incoming;
+use self::resets::EarlyResets;
 use self::window::Window;
 use super::ConnectionError;
 use crate::call::executor::RequestExecutor;
 use crate::call::service::ConnectedClient;
 use crate::settings::TransportSettings;
 use crate::wire::frames::MAX_FRAME_BYTES;
-use crate::wire::io::ServerIo;
+use crate::wire::io::{CALLS_PER_POLL, ServerIo};
 
 /// Maximum number of bytes that h2 buffers per stream before it applies backpressure. The default of 400 KiB would
 /// add up to a lot of untracked memory with many slow readers.
 const STREAM_SEND_BUFFER: usize = 64 << 10;
 /// Maximum size of a request's decoded headers in bytes. A token and some metadata take a few hundred.
 const HEADER_LIST_SIZE: u32 = 64 << 10;
-/// Maximum number of streams that a client may reset before the server has accepted them. With the default of 20, a
-/// client that opens and drops many watches at once would lose its connection.
-const PENDING_RESET_STREAMS: usize = 1024;
+/// Maximum number of streams that a client may reset before the server has accepted them. It leaves room for the read
+/// that exceeds [`CALLS_PER_POLL`], since [`EarlyResets`] decides what is a flood.
+const PENDING_RESET_STREAMS: usize = 8 * CALLS_PER_POLL;
 /// Maximum number of streams that the server resets because of client errors before it closes the connection.
 const LOCAL_ERROR_RESET_STREAMS: usize = 1024;
 
@@ -43,6 +46,7 @@ pub(super) struct Http2Connection {
     h2: H2Connection,
     keepalive: Option<Keepalive>,
     window: Window,
+    early_resets: EarlyResets,
     client: Arc<ConnectedClient>,
     executor: RequestExecutor,
 }
@@ -59,6 +63,7 @@ impl Http2Connection {
         Ok(Http2Connection {
             keepalive: Keepalive::new(&mut h2, settings),
             window: Window::new(client.clone()),
+            early_resets: EarlyResets::default(),
             h2,
             client,
             executor,
@@ -73,10 +78,16 @@ impl Http2Connection {
     /// Reads and writes frames, and starts requests. Ready when the connection has ended.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
         while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
-            let Some((request, responder)) = accepted.transpose()? else {
+            let Some((request, mut responder)) = accepted.transpose()? else {
                 return Poll::Ready(Ok(()));
             };
-            self.start(request, responder);
+
+            let reset = responder.poll_reset(&mut Context::from_waker(Waker::noop()));
+            if reset.is_pending() {
+                self.start(request, responder);
+            } else if self.early_resets.is_too_many(Instant::now()) {
+                self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
+            }
         }
 
         self.window.adjust(&mut self.h2, cx);
