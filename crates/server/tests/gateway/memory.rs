@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_tungstenite::client_async;
 use tokio_tungstenite::tungstenite::Message;
 
@@ -96,30 +96,47 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
     }
 }
 
+/// Some clients, such as Vitastor's, take each frame for a message.
 #[tokio::test(start_paused = true)]
-async fn a_large_revision_passes_through_a_websocket_in_pieces() {
+async fn a_websocket_has_fragments_only_for_a_large_revision_while_memory_is_short() {
+    const WHOLE_TEXT: u8 = 0x81;
+    const FRAGMENT_OF_TEXT: u8 = 0x01;
+
     let server = filled().await;
     delete_all(&server).await;
 
-    let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe())
-        .await
-        .unwrap();
-    socket
-        .send(Message::text(format!("{WATCH}{}", " ".repeat(300_000))))
-        .await
-        .unwrap();
-    settle().await;
-
-    let held = metric(&server, "stentor_unsent_response_bytes").await;
-    assert!((VALUE_BYTES..8 * VALUE_BYTES).contains(&held), "{held}");
+    let mut sockets = Vec::new();
+    for _ in 0..6 {
+        let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe())
+            .await
+            .unwrap();
+        let request = format!("{WATCH}{}", " ".repeat(100_000));
+        socket.send(Message::text(request)).await.unwrap();
+        settle().await;
+        sockets.push(socket);
+    }
     assert!(
-        metric(&server, "stentor_unfinished_request_bytes").await > 300_000,
-        "the buffer for requests has grown"
+        metric(&server, "stentor_unfinished_request_bytes").await > 600_000,
+        "the buffers for requests have grown"
     );
 
-    socket.next().await.unwrap().unwrap();
-    let events = socket.next().await.unwrap().unwrap();
-    assert_eq!(count(events.to_text().unwrap(), "/result/events"), KEYS);
+    for (number, kind) in [(0, WHOLE_TEXT), (5, FRAGMENT_OF_TEXT)] {
+        let pipe = sockets[number].get_mut();
+        assert_eq!(pipe.read_u8().await.unwrap(), WHOLE_TEXT);
+        let created_bytes = match pipe.read_u8().await.unwrap() {
+            126 => pipe.read_u16().await.unwrap(),
+            short => short.into(),
+        };
+        let mut created = vec![0; created_bytes.into()];
+        pipe.read_exact(&mut created).await.unwrap();
+        assert_eq!(pipe.read_u8().await.unwrap(), kind, "{number}");
+    }
+
+    for socket in &mut sockets[1..5] {
+        socket.next().await.unwrap().unwrap();
+        let events = socket.next().await.unwrap().unwrap();
+        assert_eq!(count(events.to_text().unwrap(), "/result/events"), KEYS);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -143,6 +143,10 @@ async fn websockets_carry_requests_and_responses() {
         assert_eq!(text(&mut socket).await, created, "{id}");
     }
 
+    socket.send(Message::Ping("there?".into())).await.unwrap();
+    let pong = socket.next().await.unwrap().unwrap();
+    assert_eq!(pong, Message::Pong("there?".into()));
+
     server.put("a", "1").await;
     assert!(text(&mut socket).await.contains(r#""mod_revision":"2""#));
     until_watchers(&server, 2).await;

@@ -60,15 +60,6 @@ pub(super) struct Piece {
     pub(super) charge: Charge,
 }
 
-/// Determines when a response of a stream is split into pieces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Splitting {
-    /// Split every large response. For WebSockets, where fragments are invisible to the client.
-    Always,
-    /// Split a response only if it exceeds the maximum request size and memory is short.
-    IfMemoryIsShort,
-}
-
 impl Gateway {
     pub(super) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Gateway {
         let mut routes = HashMap::new();
@@ -110,11 +101,13 @@ impl Gateway {
 
     /// Converts each response of a stream to `{"result":...}` as it arrives. The returned stream ends after its first
     /// error.
+    ///
+    /// Some clients take each chunk or frame for a whole response. So a response is split only if it exceeds the maximum
+    /// request size while memory is short.
     pub(super) fn results(
         self: Arc<Self>,
         message: MessageId,
         mut responses: CallResponses,
-        splitting: Splitting,
     ) -> BoxStream<'static, Result<Piece, Status>> {
         Box::pin(async_stream::try_stream! {
             let account = responses.account.clone();
@@ -124,9 +117,9 @@ impl Gateway {
                 json.extend_from_slice(br#"{"result":"#);
                 let mut writer = PieceWriter::new(message, length, Style::Compact, &mut json);
 
-                // Collect the JSON in a single piece while `splitting` allows it. After the first split, send each
-                // piece as soon as it is converted.
-                let mut keeps_whole = splitting == Splitting::IfMemoryIsShort;
+                // Collect the JSON in a single piece while that is allowed. After the first split, send each piece as
+                // soon as it is converted.
+                let mut keeps_whole = true;
                 while !responses.convert(&mut writer, &mut json).await? {
                     charge.set(json.len());
                     keeps_whole &= length <= self.max_message_bytes || account.has_plenty();
@@ -161,7 +154,7 @@ impl Gateway {
             return Ok(Response::default());
         }
 
-        let pieces = self.results(route.method.output, responses, Splitting::IfMemoryIsShort);
+        let pieces = self.results(route.method.output, responses);
         Ok(json_response(Body::from_stream(lines(pieces))))
     }
 }

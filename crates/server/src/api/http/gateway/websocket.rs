@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use axum::body::Body;
 use axum::response::IntoResponse as _;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::channel::mpsc;
-use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
+use futures::{SinkExt as _, Stream, StreamExt as _};
 use http::header::{
     AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, UPGRADE,
@@ -16,27 +16,27 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{self, AsyncWriteExt as _, WriteHalf};
+use tokio::sync::Mutex;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::io::InspectReader;
 use tonic::Status;
 
 use super::call::{self, Grpc};
 use super::error;
-use super::methods::{Gateway, Piece, Route, Splitting, messages};
+use super::methods::{Gateway, Piece, Route, messages};
 use super::responses::CallResponses;
 
 /// Subprotocol name that precedes a token. Browsers can't set any other header on a WebSocket request.
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
 
-/// Maximum size of a frame that is sent, and initial size of the buffer for those that are received. The library's
-/// buffers grow with the largest frame, and never shrink.
-const FRAME_BYTES: usize = 16 << 10;
+/// Initial size of the buffer for received frames. It grows with the largest frame, and never shrinks.
+const READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// Size of the header of a control frame from a client.
 const CONTROL_HEADER_BYTES: usize = 6;
@@ -97,7 +97,8 @@ async fn serve_upgraded(
 ) {
     let unfinished = UnfinishedBytes::default();
     let mut charge = call::account(&request.extensions).for_request();
-    let connection = InspectReader::new(TokioIo::new(connection), |read: &[u8]| {
+    let (reader, writer) = io::split(TokioIo::new(connection));
+    let reader = InspectReader::new(reader, |read: &[u8]| {
         let bytes = unfinished.add(read.len());
         // Charge twice the peak size: the read buffer never shrinks, and a converted copy of the message may be waiting
         // for the service.
@@ -105,22 +106,54 @@ async fn serve_upgraded(
     });
 
     let config = socket_config(gateway.max_body_bytes());
-    let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-    let metered = (&mut socket).inspect(|message| unfinished.remove(message));
-    serve(gateway, grpc, route, request, metered).await;
+    let only_reading = io::join(reader, io::sink());
+    let socket = WebSocketStream::from_raw_socket(only_reading, Role::Server, Some(config)).await;
+    let metered = socket.inspect(|message| unfinished.remove(message));
 
-    // Flush the reply to the client's close message, which the library has written but not flushed.
-    let _ = socket.get_mut().shutdown().await;
+    let to_client = FrameWriter(Mutex::new(Some(writer)));
+    serve(gateway, grpc, route, request, metered, &to_client).await;
+    to_client.shut_down().await;
+}
+
+/// Writes frames without copying them. The library would keep a buffer of the size of the largest frame for as long as
+/// the connection lasts. The writer is gone after a write has failed or was cancelled in the middle of a frame.
+struct FrameWriter(Mutex<Option<WriteHalf<TokioIo<Upgraded>>>>);
+
+impl FrameWriter {
+    /// Returns `None` if the client has left.
+    async fn send(&self, frame: Frame) -> Option<()> {
+        let mut slot = self.0.lock().await;
+        let mut writer = slot.take()?;
+
+        let mut head = Vec::new();
+        let payload = frame.payload();
+        frame
+            .header()
+            .format(payload.len() as u64, &mut head)
+            .ok()?;
+        writer
+            .write_all_buf(&mut head.as_slice().chain(payload))
+            .await
+            .ok()?;
+        writer.flush().await.ok()?;
+
+        *slot = Some(writer);
+        Some(())
+    }
+
+    async fn shut_down(self) {
+        if let Some(mut writer) = self.0.into_inner() {
+            // The client may have left.
+            let _ = writer.shutdown().await;
+        }
+    }
 }
 
 fn socket_config(max_message_bytes: usize) -> WebSocketConfig {
     WebSocketConfig::default()
         .max_message_size(Some(max_message_bytes))
         .max_frame_size(Some(max_message_bytes))
-        .read_buffer_size(FRAME_BYTES)
-        .write_buffer_size(0)
-        // This limits the pongs that pile up for a client that sends pings but never reads.
-        .max_write_buffer_size(FRAME_BYTES * 4)
+        .read_buffer_size(READ_BUFFER_BYTES)
 }
 
 /// Number of bytes that were read since the last complete message.
@@ -159,16 +192,15 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Serves a connection until the call ends or the client leaves.
-async fn serve<S>(
+async fn serve(
     gateway: &Arc<Gateway>,
     grpc: Grpc,
     route: Option<Route>,
     request: Parts,
-    socket: S,
-) where
-    S: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send,
-{
-    let (mut to_client, from_client) = socket.split();
+    from_client: impl Stream<Item = Result<Message, Error>> + Unpin,
+    to_client: &FrameWriter,
+) {
+    let mut close_of_client = None;
     let error_message = match route {
         None => Some(error::json(&Status::not_found("Not Found"))),
         Some(route) if !route.method.client_streams => Some(error::json(&Status::unimplemented(
@@ -177,8 +209,11 @@ async fn serve<S>(
         Some(route) => {
             let (requests, body) = mpsc::channel(0);
             tokio::select! {
-                () = receive(route, from_client, requests) => None,
-                result = respond(gateway, grpc, route, request, Body::from_stream(body), &mut to_client) => {
+                close = receive(route, from_client, requests, to_client) => {
+                    close_of_client = close;
+                    None
+                }
+                result = respond(gateway, grpc, route, request, Body::from_stream(body), to_client) => {
                     result.err().map(|status| error::stream_json(&status))
                 }
             }
@@ -186,28 +221,35 @@ async fn serve<S>(
     };
 
     if let Some(text) = error_message {
-        // The client may have left.
-        let _ = to_client.send(Message::text(text)).await;
+        let kind = OpCode::Data(Data::Text);
+        to_client.send(Frame::message(text, kind, true)).await;
     }
-    let _ = to_client.close().await;
+    to_client.send(Frame::close(close_of_client)).await;
 }
 
-/// Passes requests to the call until the client closes the connection. A malformed request ends the call.
+/// Passes requests to the call until the client closes the connection, and returns the client's reason. A malformed
+/// request ends the call.
 async fn receive(
     route: Route,
     mut from_client: impl Stream<Item = Result<Message, Error>> + Unpin,
     mut requests: mpsc::Sender<Result<Bytes, Status>>,
-) {
-    while let Some(Ok(message)) = from_client.next().await {
-        if let Message::Text(_) | Message::Binary(_) = message {
-            let messages = messages(route.method.input, &message.into_data()).map(Bytes::from);
-            // The call may have ended.
-            let _ = requests.send(messages).await;
+    to_client: &FrameWriter,
+) -> Option<CloseFrame> {
+    loop {
+        match from_client.next().await?.ok()? {
+            Message::Close(reason) => return reason,
+            Message::Ping(data) => to_client.send(Frame::pong(data)).await?,
+            Message::Pong(_) | Message::Frame(_) => {}
+            message @ (Message::Text(_) | Message::Binary(_)) => {
+                let messages = messages(route.method.input, &message.into_data()).map(Bytes::from);
+                // The call may have ended.
+                let _ = requests.send(messages).await;
+            }
         }
     }
 }
 
-/// Makes the call, and sends each response as a text message, in fragments if it is large.
+/// Makes the call, and sends each response as a text message, with a frame for each piece.
 ///
 /// # Errors
 /// Returns the status of a failed call, provided that it can still be sent to the client.
@@ -217,13 +259,11 @@ async fn respond(
     route: Route,
     request: Parts,
     requests: Body,
-    to_client: &mut (impl Sink<Message, Error = Error> + Unpin),
+    to_client: &FrameWriter,
 ) -> Result<(), Status> {
     let request = call::request(request, route.grpc_path, requests)?;
     let responses = CallResponses::of(grpc, request).await?;
-    let mut pieces = gateway
-        .clone()
-        .results(route.method.output, responses, Splitting::Always);
+    let mut pieces = gateway.clone().results(route.method.output, responses);
 
     let mut frame_kind = Data::Text;
     while let Some(piece) = pieces.next().await {
@@ -237,16 +277,11 @@ async fn respond(
             piece => piece?,
         };
 
-        let mut json = Bytes::from(json);
-        while !json.is_empty() {
-            let data = json.split_to(json.len().min(FRAME_BYTES));
-            let is_final = is_last && json.is_empty();
-            let frame = Frame::message(data, OpCode::Data(frame_kind), is_final);
-            if to_client.send(Message::Frame(frame)).await.is_err() {
-                return Ok(());
-            }
-            frame_kind = if is_final { Data::Text } else { Data::Continue };
+        let frame = Frame::message(json, OpCode::Data(frame_kind), is_last);
+        if to_client.send(frame).await.is_none() {
+            break;
         }
+        frame_kind = if is_last { Data::Text } else { Data::Continue };
     }
     Ok(())
 }
