@@ -410,3 +410,19 @@ async fn a_surviving_member_can_become_a_new_cluster_with_all_data() {
         assert_eq!(cluster.list(number, false).await.kvs.len(), 3);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_removes_itself_responds_although_it_misses_the_commit() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let leaving = leader % 3 + 1;
+    until(|| knows_all_client_urls(&cluster, leaving)).await;
+    // A slow disk keeps the entry from being applied here.
+    cluster.set_sync_time(leaving, Duration::from_secs(60));
+
+    let id = cluster.id(leaving);
+    let mut membership = cluster.membership(leaving);
+    let removed = membership.member_remove(MemberRemoveRequest { id }).await;
+    let remaining = removed.unwrap().into_inner().members;
+    assert!(remaining.len() == 2 && remaining.iter().all(|member| member.id != id));
+}

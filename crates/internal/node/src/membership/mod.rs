@@ -268,9 +268,17 @@ impl Membership {
         id: u64,
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
-            let (_, members) = self
-                .change_voters(caller, &|members| self.plan_removal(members, id))
-                .await?;
+            let plan = |members: &Members| self.plan_removal(members, id);
+            let removes_itself = id == self.local.id() && !self.local.removed.is_cancelled();
+            let members = tokio::select! {
+                biased;
+                changed = self.change_voters(caller, &plan) => changed?.1,
+                // The leader may stop sending to this member before it has heard that its removal is committed.
+                () = self.local.removed.cancelled(), if removes_itself => {
+                    let view = self.local.view();
+                    view.members().iter().filter(|member| member.id != id).cloned().collect()
+                }
+            };
 
             info!(member = format!("{id:x}"), "a member was removed");
             Ok(members)
