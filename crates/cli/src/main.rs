@@ -79,6 +79,9 @@ fn main() {
 }
 
 fn start() -> Result<()> {
+    #[cfg(unix)]
+    interrupts::restore_default_for_first_process()?;
+
     // These aren't commands for users, so the parser, its help and its completions don't know them.
     let words: Vec<_> = std::env::args_os().collect();
     match &words[..] {

@@ -221,3 +221,30 @@ fn follow_across_a_compaction(server: Server) {
     );
     assert!(remedy.until("last\n").ends_with("PUT\nw\nlast\n"));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn sigterm_ends_the_first_process_of_a_container() {
+    let in_container = |program: &std::path::Path| {
+        let mut unshare = std::process::Command::new("unshare");
+        unshare.args(["--user", "--pid", "--fork", "--kill-child"]);
+        unshare.arg(program);
+        unshare
+    };
+    let trial = in_container("true".as_ref()).output().unwrap();
+    if !trial.status.success() {
+        return stentor_harness::skip(String::from_utf8_lossy(&trial.stderr).trim());
+    }
+
+    let server = crate::harness::stentor(&[]);
+    history(&server);
+    let mut command = in_container(stentor_harness::programs::stentorctl());
+    command.args(["--endpoints", &server.address(), "watch", "zz", FROM_START]);
+    let mut watch = Running::start(&mut command);
+    watch.until("end\n");
+
+    let mut kill = std::process::Command::new("sh");
+    kill.args(["-c", "kill $(cat /proc/$0/task/$0/children)"]);
+    assert!(kill.arg(watch.id().to_string()).status().unwrap().success());
+    assert_eq!(watch.end().code, 143);
+}

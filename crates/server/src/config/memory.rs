@@ -53,18 +53,18 @@ fn machine_bytes(meminfo: &str) -> Option<u64> {
 fn limit_files(line: &str) -> Option<impl Iterator<Item = PathBuf>> {
     let (_hierarchy, rest) = line.split_once(':')?;
     let (controllers, group) = rest.split_once(":/")?;
-    let file = match controllers {
-        // Lines of cgroup v2 list no controllers.
-        "" => "memory.max",
-        version_1 if version_1.split(',').any(|name| name == "memory") => "memory.limit_in_bytes",
+    let files: &[&str] = match controllers {
+        // Lines of cgroup v2 list no controllers. Above `memory.high`, the kernel slows a process almost to a halt.
+        "" => &["memory.max", "memory.high"],
+        version_1 if version_1.split(',').any(|name| name == "memory") => {
+            &["memory.limit_in_bytes"]
+        }
         _ => return None,
     };
 
-    Some(Path::new(group).ancestors().map(move |group| {
-        Path::new("/sys/fs/cgroup")
-            .join(controllers)
-            .join(group)
-            .join(file)
+    Some(Path::new(group).ancestors().flat_map(move |group| {
+        let directory = Path::new("/sys/fs/cgroup").join(controllers).join(group);
+        files.iter().map(move |file| directory.join(file))
     }))
 }
 
@@ -90,6 +90,7 @@ mod tests {
                 "max\n",
             ),
             ("/sys/fs/cgroup/system.slice/memory.max", "3\n"),
+            ("/sys/fs/cgroup/system.slice/memory.high", "4\n"),
         ];
         let read = |path: &Path| {
             files
@@ -98,7 +99,7 @@ mod tests {
                 .map(|file| file.1)
                 .collect()
         };
-        assert_eq!(limits(&read), [1, 2, 3, 24 << 10]);
+        assert_eq!(limits(&read), [1, 2, 3, 4, 24 << 10]);
         assert!(limits(&|_| String::new()).is_empty());
     }
 }

@@ -68,3 +68,19 @@ async fn systemd_does_not_wait_for_a_majority() {
     stop(&mut server).await;
     assert_eq!(server.logged(READY), 0, "{}", server.log());
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_socket_for_notifications_may_be_abstract() {
+    use std::os::linux::net::SocketAddrExt as _;
+
+    let mut server = unstarted(&[]);
+    let name = server.path("notify").display().to_string();
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
+    let socket = UnixDatagram::bind_addr(&address).unwrap();
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+
+    server.set_variable("NOTIFY_SOCKET", Some(&format!("@{name}")));
+    server.spawn().unwrap();
+    wait_for(&socket, "READY=1");
+}

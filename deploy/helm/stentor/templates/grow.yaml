@@ -22,8 +22,6 @@ spec:
     spec:
       {{- include "stentor.pod" (list . .Values) | nindent 6 }}
       restartPolicy: OnFailure
-      # As the first process of a container, the command ignores SIGTERM, and would go on with a list that is outdated.
-      terminationGracePeriodSeconds: 1
       containers:
         - name: grow
           {{- $resources := dict "requests" (dict "cpu" "10m" "memory" "32Mi") "limits" (dict "memory" "128Mi") }}
