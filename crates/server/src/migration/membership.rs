@@ -108,10 +108,18 @@ impl StoredMembership {
             }
         }
 
+        // A single etcd starts with any name and URL, and may keep those of its first start.
+        let is_single = self.members.len() == 1 && initial_cluster.len() == 1;
         let mut problems = Vec::new();
         for member in unlisted {
-            match unknown.remove(&member.name) {
-                Some(urls) => found.push(EtcdMember {
+            let listed = if is_single {
+                unknown.pop_first()
+            } else {
+                unknown.remove_entry(&member.name)
+            };
+            match listed {
+                Some((name, urls)) => found.push(EtcdMember {
+                    name,
                     peer_urls: url_set(urls).into_iter().collect(),
                     ..member.clone()
                 }),
@@ -139,8 +147,11 @@ fn url_set(urls: impl IntoIterator<Item = Url>) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// Returns the members with the ids 1 and 2, given the names and hosts in etcd's database and in the settings.
-    fn identify(stored: [(&str, &str); 2], listed: &[(&str, &str)]) -> Result<String, String> {
+    /// Returns the members with the ids from 1 on, given the names and hosts in etcd's database and in the settings.
+    fn identify<const N: usize>(
+        stored: [(&str, &str); N],
+        listed: &[(&str, &str)],
+    ) -> Result<String, String> {
         let url = |host| format!("http://{host}:2380");
         let members = stored.iter().zip(1..).map(|((name, host), id)| EtcdMember {
             id,
@@ -171,6 +182,12 @@ mod tests {
             let found = identify([("a", "x"), stored], &listed).unwrap();
             assert_eq!(found, "a=http://x:2380,b=http://y:2380");
         }
+    }
+
+    #[test]
+    fn the_settings_correct_both_name_and_url_of_a_single_member() {
+        let found = identify([("default", "localhost")], &[("a", "x")]);
+        assert_eq!(found.unwrap(), "a=http://x:2380");
     }
 
     #[test]
