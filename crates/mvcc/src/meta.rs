@@ -13,7 +13,7 @@ pub(crate) const PROGRESS: &[u8] = b"progress";
 pub(crate) const COMPACTION: &[u8] = b"compaction";
 /// Present while a snapshot is being restored. Until it is removed, the engine contains no valid store.
 pub(crate) const RESTORING: &[u8] = b"restoring";
-/// Present while history may have tombstones beyond the store's revision; see [`crate::store::unfinished`].
+/// Present while history may have records beyond the store's revision; see [`crate::store::unfinished`].
 pub(crate) const UNFINISHED: &[u8] = b"unfinished";
 /// The two records of [`crate::discarded::Discarded`].
 pub(crate) const DISCARDED: &[u8] = b"discarded";

@@ -4,7 +4,8 @@
 //! take roughly a nanosecond. Stores with the same content may count differently, since their caches differ, so the
 //! result of a write never depends on it.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::sync::Weak;
 
 use stentor_conventions::cpu;
 use stentor_proto::EtcdError;
@@ -28,6 +29,8 @@ thread_local! {
     static LIMIT: Cell<u64> = const { Cell::new(u64::MAX) };
     /// The value of `DONE` at which the current step of long work ends.
     static STEP_END: Cell<u64> = const { Cell::new(0) };
+    /// Lives as long as somebody waits for the current read, if that is known.
+    static CALLER: RefCell<Option<Weak<()>>> = const { RefCell::new(None) };
 }
 
 /// Counts work.
@@ -83,14 +86,31 @@ pub fn within<T>(max_work: u64, read: impl FnOnce() -> T) -> T {
     read()
 }
 
+/// Lets the ranges and transactions in `read` fail with [`EtcdError::Canceled`] soon after `caller` is gone. `read` must
+/// not write to a store.
+pub fn on_behalf_of<T>(caller: Weak<()>, read: impl FnOnce() -> T) -> T {
+    /// Restores the previous caller, even after a panic.
+    struct Restore(Option<Weak<()>>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            CALLER.set(self.0.take());
+        }
+    }
+
+    let _restore = Restore(CALLER.replace(Some(caller)));
+    read()
+}
+
 /// Returns the work that is left [`within`] the limit.
 pub(crate) fn left() -> u64 {
     LIMIT.get().saturating_sub(DONE.get())
 }
 
-/// Returns whether this much more work stays [`within`] the limit.
+/// Returns whether this much more work stays [`within`] the limit, and is still [wanted](on_behalf_of).
 pub(crate) fn allows(more: u64) -> bool {
     DONE.get().saturating_add(more) <= LIMIT.get()
+        && CALLER.with_borrow(|caller| caller.as_ref().is_none_or(|it| it.strong_count() > 0))
 }
 
 /// Fails with `Canceled` unless the limit [`allows`] this much more work. `check(0)` tests whether the limit is already

@@ -374,49 +374,47 @@ fn measure(
     }
 
     let mut bytes_read = 0;
-    let mut result = Ok(());
+    let mut records = Vec::new();
     history.changes(from, last.revision, &mut |record| {
         let key = record.key();
         if record.id > last || span.is_entirely_below(key) {
             return ControlFlow::Break(());
         }
-        if bytes_read > byte_budget {
+        if bytes_read > byte_budget || records.len() == MAX_PAIRS_TOGETHER {
             measurement.next = record.id;
             return ControlFlow::Break(());
         }
 
         bytes_read += record_bytes(&record);
-        if !span.contains(key) || !options.allows(&record) {
-            return ControlFlow::Continue(());
+        if span.contains(key) && options.allows(&record) {
+            records.push(record);
         }
-
-        match previous_len(history, &record, options) {
-            Ok(len) => {
-                bytes_read += len.unwrap_or(0);
-                measurement.events = Some(EventRange::extended(measurement.events, &record, len));
-                ControlFlow::Continue(())
-            }
-            Err(failure) => {
-                result = Err(failure);
-                ControlFlow::Break(())
-            }
-        }
+        ControlFlow::Continue(())
     })?;
 
-    result?;
-    Ok(measurement)
-}
-
-/// Returns the encoded size of the previous pair in the event of a change, if the event has one.
-fn previous_len(
-    history: &dyn HistoryView,
-    record: &Record,
-    options: WatcherOptions,
-) -> Result<Option<usize>, ReadFailure> {
-    if !options.prev_kv() || is_creation(record) {
-        return Ok(None);
+    // Reading previous pairs together is several times faster.
+    let records: Vec<&Record> = records.iter().collect();
+    let mut prefetched = Vec::new().into_iter();
+    if options.prev_kv() {
+        prefetched = history.pairs_before(&records, byte_budget)?.into_iter();
     }
-    Ok(read_previous_pair(history, record)?.map(|pair| pair.encoded_len()))
+
+    let mut previous_bytes = 0;
+    for record in records {
+        if previous_bytes > byte_budget {
+            measurement.next = record.id;
+            break;
+        }
+
+        let len = match prefetched.next().flatten() {
+            _ if !options.prev_kv() || is_creation(record) => None,
+            Some(pair) => Some(pair.len()),
+            None => read_previous_pair(history, record)?.map(|pair| pair.encoded_len()),
+        };
+        previous_bytes += len.unwrap_or(0);
+        measurement.events = Some(EventRange::extended(measurement.events, record, len));
+    }
+    Ok(measurement)
 }
 
 /// Returns whether the change created its key. Then there is no previous pair, even if the key was deleted earlier in

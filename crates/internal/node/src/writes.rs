@@ -66,8 +66,17 @@ impl Writes {
         let quota_bytes = i64::try_from(local.settings.quota.left(0)).unwrap_or(i64::MAX);
         local.metrics.server.quota_backend_bytes.set(quota_bytes);
 
+        let settings = &local.settings;
+        let kept_value_bytes = if local.is_on_journal() {
+            settings.max_request_bytes
+        } else {
+            0
+        };
         Writes {
-            applier: Arc::new(ApplierGate::new(local.settings.applier_gate_divisor)),
+            applier: Arc::new(ApplierGate::new(
+                settings.applier_gate_divisor,
+                kept_value_bytes,
+            )),
             local,
             reads,
             proposer,

@@ -71,6 +71,6 @@ pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use lineage::{lineage, mark_restored};
 pub use member::{Members, members};
 pub use response::{ApplyOutcome, ApplyResponse};
-pub use store::{ApplyInput, StateStore};
+pub use store::{ApplyInput, MAX_GROUP_BYTES, StateStore};
 pub use tables::Tables;
 pub use view::StateView;

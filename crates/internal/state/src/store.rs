@@ -12,6 +12,10 @@ use crate::apply::evaluate;
 use crate::tables::ApplyGroup;
 use crate::{ApplyOutcome, ApplyResponse, Caller, StateView, Tables, version};
 
+/// Bytes after which a group is closed: those of its entries, and those that it writes. A burst of large writes then
+/// doesn't hold up small ones, and small entries with large effects don't exhaust the memory.
+pub const MAX_GROUP_BYTES: usize = 1 << 20;
+
 /// A log entry for [`StateStore::apply_and_respond`], with whatever the caller needs to respond to it.
 pub trait ApplyInput {
     /// Returns the entry.
@@ -19,6 +23,11 @@ pub trait ApplyInput {
 
     /// Returns whether a caller waits for the response.
     fn is_awaited(&self) -> bool;
+
+    /// Returns the entry's position if its group may end with it, and leave the later entries for another one.
+    fn possible_end(&self) -> Option<LogPosition> {
+        None
+    }
 
     /// Receives the [running checksum](stentor_mvcc::View::checksum) after this entry. It is valid once the group is
     /// committed.
@@ -156,6 +165,9 @@ impl StateStore {
     /// Key-value pairs that only the responses need are not read here, where they would delay other writes. The caller
     /// reads them later.
     ///
+    /// If the group has written [`MAX_GROUP_BYTES`], it ends [as soon as it may](ApplyInput::possible_end). The remaining
+    /// inputs then get no outcome.
+    ///
     /// An entry that fails with [`Error::BugInRequest`] is refused with [`EtcdError::Internal`]. Otherwise it would stop
     /// all members, and again after each restart.
     ///
@@ -178,12 +190,20 @@ impl StateStore {
                 self.apply_again(group, &mut outcomes)?;
 
                 for mut input in inputs.by_ref() {
+                    let end = input.possible_end();
                     match self.apply_input(group, &mut input) {
                         Ok(outcome) => outcomes.push((input, outcome)),
                         Err(error) => {
                             outcomes.push((input, Err(EtcdError::Internal)));
                             return Err(error);
                         }
+                    }
+
+                    if let Some(end) = end
+                        && group.written_bytes() >= MAX_GROUP_BYTES as u64
+                    {
+                        group.applied = end;
+                        break;
                     }
                 }
                 Ok(())

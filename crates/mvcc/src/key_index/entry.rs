@@ -149,6 +149,19 @@ impl<'a> KeyHistory<'a> {
         })
     }
 
+    /// Returns what a read finds just before a change, which may be in the middle of a revision.
+    pub(super) fn find_before(self, id: ChangeId) -> Option<FoundPut> {
+        if self.change_at(id.revision)?.id < id {
+            return self.find(id.revision);
+        }
+
+        let change = self.changes().find(|change| change.id < id)?;
+        (!change.tombstone).then_some(FoundPut {
+            change: change.id,
+            newest: None,
+        })
+    }
+
     /// Iterates over all changes, newest first.
     pub(super) fn changes(self) -> impl Iterator<Item = KeyChange> + use<'a> {
         let recent = self.recent.iter().rev().map(|change| change.unpack());

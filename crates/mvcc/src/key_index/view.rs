@@ -93,6 +93,20 @@ impl IndexView {
             .filter_map(move |(key, entry)| Some((key, entry.find(at)?)))
     }
 
+    /// Like [`IndexView::range_in`], just before a change. The keys that it passes over are included without a put, so
+    /// that the caller can give up among them.
+    pub(crate) fn range_before<'a>(
+        &'a self,
+        direction: Direction,
+        range: &KeyInterval,
+        since: Revision,
+        id: ChangeId,
+    ) -> impl Iterator<Item = (&'a [u8], Option<FoundPut>)> + use<'a> {
+        let skip = Skip::OutsideAllOf(since, id.revision);
+        Walk::new(&self.root, range, skip, direction)
+            .map(move |(key, entry)| (key, entry.find_before(id)))
+    }
+
     /// Counts the keys of `range` that exist at `at`.
     ///
     /// O(log n) at the newest revision. For an older one, later creations and deletions are subtracted: a log has the

@@ -32,6 +32,8 @@ pub(super) enum Skip {
     Nothing,
     /// Subtrees whose changes are all below the first revision, or in which no key exists at the second.
     Outside(Revision, Revision),
+    /// Like `Outside`, for subtrees in which no key exists at any point of the second revision.
+    OutsideAllOf(Revision, Revision),
     /// Subtrees whose changes are all below this revision.
     OlderThan(Revision),
 }
@@ -42,6 +44,10 @@ impl Skip {
         match self {
             Skip::Nothing => false,
             Skip::Outside(since, at) => subtree.newest < since || subtree.nothing_at(at),
+            Skip::OutsideAllOf(since, at) => {
+                let is_dead = subtree.live == 0 && subtree.newest < at;
+                subtree.newest < since || is_dead || subtree.oldest > at
+            }
             Skip::OlderThan(from) => subtree.newest < from,
         }
     }

@@ -65,9 +65,7 @@ impl KeyLookup {
 /// The pairs of an operation, and how far they were read.
 #[derive(Clone)]
 pub(crate) struct PairCursor {
-    pub(super) view: View,
-    /// True if `view` is in the middle of a transaction, so that no later view can take its place.
-    pub(crate) is_within_revision: bool,
+    pub(crate) view: View,
     pub(super) field: Field,
     pub(super) selection: RangeSelection,
     /// The only pair, if it was looked up beforehand.
@@ -149,7 +147,7 @@ impl PairCursor {
         }
     }
 
-    fn new(view: View, field: Field, selection: RangeSelection) -> PairCursor {
+    pub(crate) fn new(view: View, field: Field, selection: RangeSelection) -> PairCursor {
         let compacted = view.compacted().unwrap_or_default();
         let revisions = view.skips().count(compacted, view.revision());
         let estimated_records = view.index().keys().max(revisions).max(1);
@@ -157,7 +155,6 @@ impl PairCursor {
 
         PairCursor {
             view,
-            is_within_revision: false,
             field,
             selection,
             single_change: None,
@@ -181,7 +178,7 @@ impl PairCursor {
         // A store that replaces this one has its own cache.
         let is_same_store = Arc::ptr_eq(&self.view.state().cache, &later.state().cache);
         let readable = later.compacted().unwrap_or(Revision::ZERO)..=later.revision();
-        is_same_store && !self.is_within_revision && readable.contains(&self.selection.at)
+        is_same_store && readable.contains(&self.selection.at)
     }
 
     /// Returns the memory in bytes that [`PairCursor::shrink_to`] can free.
@@ -248,7 +245,7 @@ impl PairCursor {
             .max(1)
             .min(pairs_to_limit);
         let range = self.selection.after(self.position.last_key.as_ref());
-        let progress = if self.selection.is_plain() && self.field == Field::Kvs {
+        let progress = if self.selection.reads_leaves() && self.field == Field::Kvs {
             self.read_leaves(&range, wanted, &mut piece)?
         } else {
             self.read_selected(&range, wanted.min(CHUNK), &mut piece)?

@@ -469,8 +469,7 @@ impl TwoPassEncoder {
     /// compaction nor keeps an old copy of the key index. Their records then come from a pinned snapshot of the engine,
     /// so the message stays the same. Call this regularly.
     ///
-    /// Returns the data that the encoder still keeps alive. A cursor needs its old index if its revision was compacted,
-    /// or if it was created in the middle of a transaction.
+    /// Returns the data that the encoder still keeps alive. A cursor needs its old index if its revision was compacted.
     pub fn follow(&mut self, newest: &View) -> Footprint {
         let measured = self.parts.iter_mut().filter_map(MeasuredPart::cursor);
         let unmeasured = self.steps.iter_mut().filter_map(EncodingStep::cursor);

@@ -3,6 +3,7 @@
 //! A response is built in three layers: `range` selects keys, `cursor` reads their pairs a piece at a time, and `encoder`
 //! puts the pieces into a message.
 
+mod by_value;
 pub(crate) mod cache;
 pub(crate) mod cursor;
 pub(crate) mod encoder;

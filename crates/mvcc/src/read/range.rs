@@ -1,12 +1,14 @@
 //! Range reads: selects keys at a revision, and sorts them.
 
 use bytes::Bytes;
+use either::Either;
 use prost::Message;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
+use super::by_value;
 use super::source::ReadSource;
 use super::state::PublishedState;
 use crate::key_index::{Direction, FoundPut, Generation, IndexView};
@@ -29,7 +31,7 @@ pub struct RangeResult {
 pub(super) const CHUNK: usize = 1024;
 
 /// Memory in bytes for values that are read but not returned, such as those by which a range is sorted.
-const VALUE_BYTES: usize = 4 << 20;
+pub(super) const VALUE_BYTES: usize = 4 << 20;
 
 /// Upper limit for the estimated number of changes that a read passes for one key, at about one unit of work each.
 /// Revisions can jump, so the distance between two revisions can be far too high an estimate.
@@ -121,6 +123,17 @@ pub(crate) struct RangeSelection {
     pub(crate) at: Revision,
     /// Maximum number of pairs.
     pub(super) limit: usize,
+    /// Set for a read by a write, which must not see that write's later changes.
+    pub(crate) in_write: Option<PointInWrite>,
+}
+
+/// The point in a write at which a range is read.
+#[derive(Clone, Copy)]
+pub(crate) struct PointInWrite {
+    /// The first change that the read doesn't see.
+    pub(crate) next_change: ChangeId,
+    /// Number of keys that the range had.
+    pub(crate) keys: u64,
 }
 
 impl RangeSelection {
@@ -133,12 +146,18 @@ impl RangeSelection {
             request: request.clone(),
             at,
             limit,
+            in_write: None,
         }
     }
 
     /// Returns whether the result is all whole pairs in ascending key order, up to the limit.
     pub(crate) fn is_plain(&self) -> bool {
         !(self.is_sorted() || self.is_descending() || self.is_filtered() || self.is_keys_only())
+    }
+
+    /// Returns whether the pairs can be read, and cached, a whole leaf of the index at a time.
+    pub(super) fn reads_leaves(&self) -> bool {
+        self.is_plain() && self.in_write.is_none()
     }
 
     /// Returns whether the order isn't that of the keys.
@@ -178,8 +197,9 @@ impl RangeSelection {
     /// Returns the number of keys in the range. If the limit cut no pair off, pass the number of pairs as `returned`,
     /// which may save counting in the index.
     pub(super) fn count(&self, index: &IndexView, returned: Option<usize>) -> i64 {
-        match returned {
-            Some(pairs) if !self.is_filtered() => pairs as i64,
+        match (self.in_write, returned) {
+            (Some(point), _) => point.keys as i64,
+            (None, Some(pairs)) if !self.is_filtered() => pairs as i64,
             _ => index.count(&self.after(None), self.at) as i64,
         }
     }
@@ -190,7 +210,10 @@ impl RangeSelection {
             return 0;
         }
 
-        let keys = index.count_at_most(&self.after(None), self.at);
+        let keys = match self.in_write {
+            Some(point) => point.keys,
+            None => index.count_at_most(&self.after(None), self.at),
+        };
         let scanned_keys = if self.is_sorted() {
             keys
         } else {
@@ -209,7 +232,7 @@ impl RangeSelection {
         let age = source.skips().count(self.at, source.current());
         // At an old revision, a lookup may have to walk through all later changes of a key, and a range may have to
         // skip any number of keys that didn't exist then.
-        let keys = if age > 0 && !self.request.range_end.is_empty() {
+        let keys = if age > 0 && !self.request.range_end.is_empty() && self.in_write.is_none() {
             source.index().keys()
         } else {
             0
@@ -233,13 +256,18 @@ impl RangeSelection {
         let min_revision = request.min_mod_revision.max(request.min_create_revision);
         let since = Revision::new(min_revision).unwrap_or_default();
 
-        let keys = if request.count_only {
-            None
-        } else {
-            Some(state.index.range_in(direction, range, since..=self.at))
+        let index = &state.index;
+        let keys = match self.in_write {
+            None => Either::Left(
+                index
+                    .range_in(direction, range, since..=self.at)
+                    .map(|(key, found)| (key, Some(found))),
+            ),
+            Some(point) => {
+                Either::Right(index.range_before(direction, range, since, point.next_change))
+            }
         };
-        keys.into_iter()
-            .flatten()
+        keys.take(if request.count_only { 0 } else { usize::MAX })
             .filter_map(move |(key, found)| self.apply_filters(state, key, found).transpose())
     }
 
@@ -249,9 +277,12 @@ impl RangeSelection {
         &self,
         state: &PublishedState,
         key: &'a [u8],
-        found: FoundPut,
+        found: Option<FoundPut>,
     ) -> Result<Option<RangeCandidate<'a>>, Error> {
         work::check(0)?;
+        let Some(found) = found else {
+            return Ok(None);
+        };
         let request = &self.request;
         let candidate = RangeCandidate {
             change: found.change,
@@ -296,7 +327,7 @@ impl RangeSelection {
             let mut changes = candidates
                 .map(|found| Ok(found?.change))
                 .collect::<Result<Vec<_>, Error>>()?;
-            self.sort_by_value(state, &mut changes, wanted)?;
+            by_value::sort(state, &mut changes, wanted, self.is_descending())?;
             return Ok(changes.iter().copied().take(wanted).collect());
         }
 
@@ -322,49 +353,6 @@ impl RangeSelection {
         };
         // The bitwise complement reverses the order, and unlike negation can't overflow.
         Ok(if self.is_descending() { !rank } else { rank })
-    }
-
-    /// Sorts `changes` by their values, as far as needed to put the first `wanted` in order.
-    ///
-    /// The values may not fit into memory together. So each round sorts by a slice of each value, and changes that are
-    /// still tied get another round with the next slice.
-    fn sort_by_value(
-        &self,
-        state: &PublishedState,
-        changes: &mut [ChangeId],
-        wanted: usize,
-    ) -> Result<(), Error> {
-        // Each tie is a range of `changes`, with the length of the prefix that their values are known to share.
-        let mut ties = vec![(0..changes.len(), 0)];
-        while let Some((tie, offset)) = ties.pop() {
-            let width = (VALUE_BYTES / tie.len().max(1)).max(size_of::<ChangeId>());
-            let ValueSlices {
-                mut slices,
-                shared_len,
-            } = ValueSlices::read(state, &changes[tie.clone()], offset, width)?;
-
-            slices.sort_by(|(a, _), (b, _)| {
-                if self.is_descending() {
-                    b.cmp(a)
-                } else {
-                    a.cmp(b)
-                }
-            });
-            for (slot, (_, change)) in changes[tie.clone()].iter_mut().zip(&slices) {
-                *slot = *change;
-            }
-
-            // Equal slices that are shorter than `width` belong to equal values, which need no further round.
-            let offset = shared_len.max(offset + width);
-            let mut start = tie.start;
-            for tied in slices.chunk_by(|(a, _), (b, _)| a == b && a.len() == width) {
-                if tied.len() > 1 && start < wanted {
-                    ties.push((start..start + tied.len(), offset));
-                }
-                start += tied.len();
-            }
-        }
-        Ok(())
     }
 
     /// Returns the pairs as the response has them.
@@ -422,37 +410,6 @@ impl RangeSelection {
     }
 }
 
-/// The same span of bytes from the values of several changes.
-struct ValueSlices {
-    slices: Vec<(Box<[u8]>, ChangeId)>,
-    /// Length of the common prefix of the whole values.
-    shared_len: usize,
-}
-
-impl ValueSlices {
-    /// Reads up to `width` bytes of each value, from `offset` on.
-    fn read(
-        state: &PublishedState,
-        changes: &[ChangeId],
-        offset: usize,
-        width: usize,
-    ) -> Result<ValueSlices, Error> {
-        let mut slices = Vec::with_capacity(changes.len());
-        let mut shared = None::<Bytes>;
-        visit_pairs(state, changes, |change, KeyValue { value, .. }| {
-            let end = value.len().min(offset + width);
-            slices.push((Box::from(&value[offset..end]), change));
-
-            let shared = shared.get_or_insert_with(|| value.clone());
-            let equal_bytes = shared.iter().zip(&value).take_while(|(a, b)| a == b);
-            shared.truncate(equal_bytes.count());
-        })?;
-
-        let shared_len = shared.map_or(0, |shared| shared.len());
-        Ok(ValueSlices { slices, shared_len })
-    }
-}
-
 /// Returns whether a revision is within the bounds of a filter. 0 means no bound, but negative bounds apply.
 #[inline]
 fn is_within(revision: i64, min: i64, max: i64) -> bool {
@@ -467,7 +424,7 @@ fn keep_lowest_ranks(ranked: &mut Vec<(i64, ChangeId)>, count: usize) {
 }
 
 /// Passes the pairs of changes to `visit`, in their order.
-fn visit_pairs(
+pub(super) fn visit_pairs(
     state: &PublishedState,
     mut changes: &[ChangeId],
     mut visit: impl FnMut(ChangeId, KeyValue),

@@ -324,3 +324,79 @@ fn a_key_that_is_created_again_has_no_previous_pair() {
         assert_eq!(view.pair_before(&created).unwrap(), None);
     }
 }
+
+#[test]
+fn reads_between_the_puts_of_a_transaction_keep_no_index_of_their_own() {
+    use stentor_proto::etcdserverpb::request_op::Request;
+    use stentor_proto::etcdserverpb::response_op::Response;
+    use stentor_proto::etcdserverpb::{RequestOp, TxnRequest};
+
+    let store = filled(0, 0);
+    let ops = (0..50).flat_map(|n| {
+        let put = PutRequest {
+            key: key(n),
+            ..Default::default()
+        };
+        [Request::RequestPut(put), Request::RequestRange(all())]
+    });
+    let txn = TxnRequest {
+        success: ops.map(|op| RequestOp { request: Some(op) }).collect(),
+        ..Default::default()
+    };
+    let deferred = store.write(|group| group.txn(&txn)).unwrap();
+
+    let mut encoder = TwoPassEncoder::deferred(deferred.clone(), &ResponseHeader::default());
+    assert!(encoder.follow(&store.view()).indexes.is_empty());
+
+    let responses = deferred.read().unwrap().responses;
+    let found = responses.iter().filter_map(|op| match &op.response {
+        Some(Response::ResponseRange(range)) => Some((range.kvs.len() as i64, range.count)),
+        _ => None,
+    });
+    assert!(found.eq((1..=50).map(|n| (n, n))));
+}
+
+fn by_value() -> RangeRequest {
+    RangeRequest {
+        sort_target: SortTarget::Value.into(),
+        sort_order: SortOrder::Ascend.into(),
+        ..all()
+    }
+}
+
+#[test]
+fn sorting_similar_values_takes_work_in_proportion_to_their_number() {
+    const VALUE_BYTES: usize = 20_000;
+
+    let [few, many] = [200, 2_000].map(|keys| {
+        let store = filled(0, 0);
+        let mut random = StdRng::seed_from_u64(1);
+        for n in 0..keys {
+            let mut value = vec![1; VALUE_BYTES];
+            value[random.random_range(0..VALUE_BYTES)] = random.random_range(0..3);
+            put(&store, n, value);
+        }
+
+        let (sorted, work) = work::measure(|| store.view().range(&by_value()).unwrap().kvs);
+        assert!(sorted.is_sorted_by_key(|pair| (&pair.value, &pair.key)));
+        assert_eq!(sorted.len(), keys as usize);
+        work
+    });
+    assert!(many < 20 * few, "{few}, {many}");
+}
+
+#[test]
+fn a_read_ends_when_its_caller_is_gone() {
+    let store = filled(100, 0);
+    let caller = std::sync::Arc::new(());
+    let weak = std::sync::Arc::downgrade(&caller);
+    let read = || work::on_behalf_of(weak.clone(), || store.view().range(&by_value()));
+
+    assert!(read().is_ok());
+    drop(caller);
+    assert!(matches!(
+        read(),
+        Err(crate::Error::Refused(stentor_proto::EtcdError::Canceled))
+    ));
+    assert!(store.view().range(&by_value()).is_ok());
+}

@@ -32,7 +32,7 @@ use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
 use crate::store::observer::LargeDeleteKeys;
 use crate::{
-    Commit, Error, Extension, Group, Observer, Options, Published, Responses, View, check,
+    Commit, Error, Extension, Group, Observer, Options, Published, Record, Responses, View, check,
     failpoints, meta,
 };
 
@@ -69,8 +69,8 @@ struct StoreWriter {
     retired: Vec<Weak<Epoch>>,
     /// The first failed write. All later writes are refused.
     failed: Option<Error>,
-    /// True if a group with a large delete wasn't committed, and may have left tombstones behind.
-    has_unfinished_delete: bool,
+    /// True if a large group wasn't committed, and may have left records behind.
+    has_unfinished_group: bool,
 }
 
 impl StoreWriter {
@@ -79,7 +79,7 @@ impl StoreWriter {
             index,
             retired: Vec::new(),
             failed: None,
-            has_unfinished_delete: false,
+            has_unfinished_group: false,
         }
     }
 
@@ -308,9 +308,9 @@ impl<E: Extension> Store<E> {
 
         let published = self.published.load_full();
         let base = published.view.state();
-        // Roll back first: leftover tombstones lie just beyond the store's revision, and would become part of history
+        // Roll back first: leftover records lie just beyond the store's revision, and would become part of history
         // when this group advances it.
-        if writer.has_unfinished_delete {
+        if writer.has_unfinished_group {
             unfinished::roll_back(&*base.engine)?;
         }
 
@@ -332,16 +332,23 @@ impl<E: Extension> Store<E> {
             .attachments
             .audit(|key, lease| group.contains(key) && group.extension.has_lease(lease));
 
-        // Set before the commit, which may fail after it has written some of the tombstones.
-        writer.has_unfinished_delete = !group.large_deletes.is_empty();
+        // Set before the commit, which may fail after it has written some of the records.
+        writer.has_unfinished_group = self.is_written_ahead(&group);
         self.commit(&mut group, base)
             .map_err(|error| writer.fail(error, self.options.durability))?;
-        writer.has_unfinished_delete = false;
+        writer.has_unfinished_group = false;
 
         // Publish only what was written. Readers fetch the records that the index names from the engine, and a watcher
         // can't take back the event of a write that has failed.
+        group.serve_deferred_reads();
         self.publish_group(writer, base, group);
         Ok(evaluated)
+    }
+
+    /// Returns whether a group is too large for one batch.
+    fn is_written_ahead(&self, group: &Group<'_, E>) -> bool {
+        !group.large_deletes.is_empty()
+            || group.written_bytes() > self.options.tombstone_bytes as u64
     }
 
     /// Writes an evaluated group.
@@ -354,20 +361,18 @@ impl<E: Extension> Store<E> {
             failpoints::BEFORE_COMPACTION_COMMIT.hit();
         }
 
-        // The tombstones go first, and the batch with the new revision last. Batches survive a crash in their order, so
-        // the revision never survives without all of its changes.
-        if !group.large_deletes.is_empty() {
+        // The records of a large group go first, and the batch with the new revision last. Batches survive a crash in
+        // their order, so the revision never survives without all of its changes.
+        let mut batch = mem::take(&mut group.batch);
+        if self.is_written_ahead(group) {
             let batch_bytes = self.options.tombstone_bytes / unfinished::BATCHES;
-            unfinished::write(
-                &*base.engine,
-                &group.large_deletes,
-                &group.index,
-                batch_bytes,
-            )?;
-            group.batch.delete(Family::Meta, meta::UNFINISHED);
+            unfinished::write(&*base.engine, group, batch_bytes)?;
+            batch.delete(Family::Meta, meta::UNFINISHED);
+        } else {
+            add_records(&mut batch, &group.records);
         }
-        base.engine
-            .write(batch_of(group, base), self.options.durability)?;
+        add_progress(&mut batch, group, base);
+        base.engine.write(batch, self.options.durability)?;
 
         if is_compaction {
             failpoints::AFTER_COMPACTION_COMMIT.hit();
@@ -644,22 +649,22 @@ fn replay_cost_of<E>(group: &Group<'_, E>, base: &PublishedState) -> u64 {
     replay_cost(changes, bytes)
 }
 
-/// Creates the batch that persists a group.
-fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
-    let mut batch = mem::take(&mut group.batch);
-    let bytes: usize = group
-        .records
+fn add_records(batch: &mut Batch, records: &[Record]) {
+    let bytes: usize = records
         .iter()
         .map(|record| size_of::<[u8; 12]>() + record.max_encoded_len())
         .sum();
-    batch.reserve(group.records.len() + 1, bytes + PROGRESS_BYTES);
+    batch.reserve(records.len() + 1, bytes + PROGRESS_BYTES);
 
-    for record in &group.records {
+    for record in records {
         batch.put_with(Family::History, &record.id.to_bytes(), &|out| {
             record.encode_to(out)
         });
     }
+}
 
+/// Adds the store's own records, which make a group a part of the store.
+fn add_progress<E>(batch: &mut Batch, group: &Group<'_, E>, base: &PublishedState) {
     let is_compaction = group.compacted != base.compacted;
     if is_compaction && let Some(compacted) = group.compacted {
         let compaction =
@@ -673,7 +678,7 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
         let discarded = base
             .discarded
             .with_oldest_known(group.oldest_known_revision);
-        discarded.save_after(&base.discarded, &mut batch);
+        discarded.save_after(&base.discarded, batch);
     }
 
     // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
@@ -686,7 +691,6 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
         group.sums,
     );
     batch.put(Family::Meta, meta::PROGRESS, progress);
-    batch
 }
 
 #[cfg(test)]

@@ -29,8 +29,8 @@ pub struct Options {
     /// Maximum size in bytes of the cache for key-value pairs that are read repeatedly. Default: 64 MiB.
     pub cache_bytes: usize,
     /// Approximate memory in bytes for the tombstones of a group. The tombstones of larger deletes go straight to the
-    /// engine, and observers get a [partial](crate::Commit::large_deletes) commit. Default: 8 MiB, about 50,000 short
-    /// keys.
+    /// engine, and observers get a [partial](crate::Commit::large_deletes) commit. A group that writes more than this
+    /// is written in several batches. Default: 8 MiB, about 50,000 short keys.
     pub tombstone_bytes: usize,
     /// Maximum size in bytes of the tombstones that compaction keeps on disk, each counted as its key and 8 bytes. Beyond
     /// it, up to a quarter ages out at a time, oldest first, which shortens the store's [reach](crate::View::reach).

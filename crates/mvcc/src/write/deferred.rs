@@ -1,11 +1,11 @@
 //! Deferred reads: key-value pairs of a write's response are read after the write was committed.
 //!
 //! Writes are evaluated one at a time, so reading a large range at that point would delay all other writers. Evaluating
-//! a request only records which pairs belong to the response: single pairs by change id, ranges together with a view of
-//! the state they read. The caller's own task reads them later, or drops them if the caller has gone.
+//! a request only records which pairs belong to the response: single pairs by change id, ranges by their point in the
+//! write. The caller's own task reads them later, or drops them if the caller has gone.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use prost::Message;
 use stentor_proto::etcdserverpb::{
@@ -13,9 +13,9 @@ use stentor_proto::etcdserverpb::{
 };
 
 use self::sealed::{Outline, Response};
-use crate::Error;
 use crate::read::cursor::PairCursor;
 use crate::read::encoder::{EncodingStep, TwoPassEncoder};
+use crate::{Error, View};
 
 /// Number of the field `TxnResponse::responses`.
 const RESPONSES: u32 = 3;
@@ -29,13 +29,18 @@ const RESPONSE_TXN: u32 = 4;
 /// The response to a put, a delete or a transaction, without the key-value pairs that are read for the response alone:
 /// ranges in transactions and previous pairs.
 ///
-/// Like a [`View`](crate::View), it keeps compaction from deleting records that it may read, so read or drop it soon.
+/// Like a [`View`], it keeps compaction from deleting records that it may read, so read or drop it soon.
 #[derive(Clone)]
 pub struct Deferred<R> {
     response: R,
     /// Sorted by operation.
     reads: Option<Arc<Vec<OperationRead>>>,
+    /// Replaces the views of `reads`, which are from before the write.
+    committed: Option<CommittedView>,
 }
+
+/// The state after a group of writes, once it is committed.
+pub(crate) type CommittedView = Arc<OnceLock<View>>;
 
 /// The pairs of an operation, and its position: 0 for a single put or delete. In a transaction it counts from 1, in the
 /// order of execution and including nested transactions.
@@ -57,6 +62,7 @@ impl<R> From<R> for Deferred<R> {
         Deferred {
             response,
             reads: None,
+            committed: None,
         }
     }
 }
@@ -74,7 +80,12 @@ impl<R> Deferred<R> {
         Deferred {
             response,
             reads: (!reads.is_empty()).then(|| Arc::new(reads)),
+            committed: None,
         }
+    }
+
+    pub(crate) fn reading_from(self, committed: Option<CommittedView>) -> Deferred<R> {
+        Deferred { committed, ..self }
     }
 
     /// Returns the response without the missing pairs.
@@ -92,10 +103,19 @@ impl<R: Response> Deferred<R> {
     /// Reads the missing pairs and returns the complete response.
     ///
     /// # Errors
-    /// Returns an error if the storage engine fails.
+    /// Returns an error if the storage engine fails, or if the write's group wasn't committed.
     pub fn read(self) -> Result<R, Error> {
         if self.reads.is_none() {
             return Ok(self.response);
+        }
+        if self
+            .committed
+            .as_ref()
+            .is_some_and(|view| view.get().is_none())
+        {
+            return Err(Error::bug(
+                "a response is read before its write is committed",
+            ));
         }
 
         let bytes = TwoPassEncoder::deferred(self, &ResponseHeader::default()).into_vec()?;
@@ -117,7 +137,13 @@ impl TwoPassEncoder {
             };
         }
 
-        let reads = deferred.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let mut reads = deferred.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
+        if let Some(view) = deferred.committed.as_deref().and_then(OnceLock::get) {
+            for (_, cursor) in &mut reads {
+                cursor.view = view.clone();
+            }
+        }
+
         let mut outline = Outline {
             encoder: TwoPassEncoder::default(),
             reads: reads.into_iter().peekable(),

@@ -16,12 +16,13 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use super::deferred::OperationRead;
+use super::deferred::{CommittedView, OperationRead};
 use super::large_delete::{DeletedKeys, LargeDelete};
 use crate::checksum::Sums;
 use crate::engine::{Batch, BatchOp, Family};
 use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::cursor::{Field, KeyLookup, PairCursor};
+use crate::read::range::{PointInWrite, RangeSelection};
 use crate::read::source::ReadSource;
 use crate::read::state::PublishedState;
 use crate::write::txn::{self, ChosenBranch, revision_header};
@@ -99,8 +100,8 @@ pub struct Group<'a, E = ()> {
     deferred: Vec<OperationRead>,
     /// Position of the current operation, as in [`OperationRead`].
     operation: usize,
-    /// A view of the current state, shared by the deferred ranges of the write. Each change resets it.
-    range_view: Option<View>,
+    /// The view from which all deferred reads of the group are served, if there are any.
+    committed: Option<CommittedView>,
     /// Number of bytes that may still be read to evaluate the write.
     read_budget: u64,
 }
@@ -138,7 +139,7 @@ impl<E: Extension> Group<'_, E> {
             changes: 0,
             deferred: Vec::new(),
             operation: 0,
-            range_view: None,
+            committed: None,
             read_budget: 0,
         }
     }
@@ -388,7 +389,6 @@ impl<E: Extension> Group<'_, E> {
         evaluate: impl FnOnce(&mut Self) -> Result<R, Error>,
     ) -> Result<Deferred<R>, Error> {
         self.operation = 0;
-        self.range_view = None;
         self.read_budget = txn::MAX_READ_BYTES;
 
         let response = evaluate(self);
@@ -407,7 +407,9 @@ impl<E: Extension> Group<'_, E> {
             self.revision = self.revision.next();
             self.changes = 0;
         }
-        Ok(Deferred::new(response?, deferred))
+        let committed =
+            (!deferred.is_empty()).then(|| self.committed.get_or_insert_default().clone());
+        Ok(Deferred::new(response?, deferred).reading_from(committed))
     }
 
     fn run_txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
@@ -501,7 +503,6 @@ impl<E: Extension> Group<'_, E> {
             return Ok(());
         }
 
-        // Look a single key up now. Keeping a view of the index instead would force the next change to copy nodes.
         match KeyLookup::of(self, range)? {
             KeyLookup::Found(change) => self.defer_change(field, change),
             KeyLookup::Missing => {}
@@ -510,25 +511,41 @@ impl<E: Extension> Group<'_, E> {
         Ok(())
     }
 
-    /// Records the read of a range, together with a view of the present state.
+    /// Records the read of a range, and the point in the group at which it happens. Keeping a view of the index instead
+    /// would force the next change to copy nodes.
     fn defer_scan(&mut self, field: Field, range: &RangeRequest) -> Result<(), Error> {
-        let revision = self.current();
-        let view = self.range_view.get_or_insert_with(|| {
-            let index = self.index.view();
-            let compacted = self.compacted;
-            View::new(PublishedState {
-                index,
-                revision,
-                compacted,
-                skips: self.extension.skips().clone(),
-                ..PublishedState::clone(self.base)
-            })
-        });
+        let mut selection = RangeSelection::new(range, self.readable(range.revision)?);
+        if range.revision <= 0 {
+            let keys = KeyInterval::from_wire(range.key.clone(), range.range_end.clone());
+            selection.in_write = Some(PointInWrite {
+                next_change: self.next_change(),
+                keys: self.index.count(&keys, Revision::MAX),
+            });
+        }
 
-        let mut cursor = PairCursor::range(view.clone(), field, range)?;
-        cursor.is_within_revision = self.changes > 0;
+        let cursor = PairCursor::new(View::new(self.base.clone()), field, selection);
         self.deferred.push((self.operation, cursor));
         Ok(())
+    }
+
+    /// Lets the responses of the group be read. Call it once the group is written.
+    pub(crate) fn serve_deferred_reads(&self) {
+        if let Some(committed) = &self.committed {
+            // The rest is from before the group, so that a compaction in the group doesn't affect its earlier reads.
+            committed.get_or_init(|| {
+                View::new(PublishedState {
+                    index: self.index.view(),
+                    revision: self.revision,
+                    skips: self.extension.skips().clone(),
+                    ..PublishedState::clone(self.base)
+                })
+            });
+        }
+    }
+
+    /// Returns the number of bytes that the group has written so far.
+    pub fn written_bytes(&self) -> u64 {
+        self.logical_bytes - self.base.logical_bytes
     }
 
     /// Records the read of the pair that a change wrote, for the response to the current operation.
@@ -673,7 +690,6 @@ impl<E: Extension> Group<'_, E> {
         }
 
         self.latest_unix_ms = self.time_unix_ms;
-        self.range_view = None;
         self.large_deletes.push(LargeDelete {
             keys,
             len: self.changes - first.sub,
@@ -699,7 +715,6 @@ impl<E: Extension> Group<'_, E> {
 
         self.records.push(record);
         self.changes += 1;
-        self.range_view = None;
     }
 
     fn save(&self) -> Savepoint {

@@ -207,3 +207,28 @@ async fn reads_of_deleted_keys_are_served() {
     assert_eq!(join_all(reads).await, [KEYS; 10]);
     assert_eq!(kv.range(get("k0000")).await.unwrap().into_inner().count, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_returning_member_applies_small_entries_with_large_effects_in_small_groups() {
+    const PUTS: usize = 40;
+
+    let database = stentor_harness::database::Service::with_journal();
+    let on_journal = TestCluster::start_on_journal(&database, 3, &[]).await;
+    for mut cluster in [TestCluster::start(3, &[]).await, on_journal] {
+        cluster.put(1, "k", &"v".repeat(1 << 20)).await.unwrap();
+        cluster.stop(3).await;
+        cluster.until_leader(&[1, 2]).await;
+        for _ in 0..PUTS {
+            let keeping = PutRequest {
+                ignore_value: true,
+                ..put("k", "")
+            };
+            cluster.kv(1).put(keeping).await.unwrap();
+        }
+
+        cluster.restart(3).await;
+        cluster.until_caught_up(3, 1).await;
+        let groups = cluster.metric(3, "etcd_disk_backend_commit_duration_seconds_count");
+        assert!(groups >= Some(PUTS as f64), "{groups:?}");
+    }
+}

@@ -99,8 +99,29 @@ fn is_bounded(txn: &TxnRequest) -> bool {
     })
 }
 
+/// Returns the number of puts with `ignore_value` in an entry.
+fn count_kept_values(entry: &LogEntry) -> usize {
+    fn in_txn(txn: &TxnRequest) -> usize {
+        let ops = txn.success.iter().chain(&txn.failure);
+        ops.map(|op| match &op.request {
+            Some(Request::RequestPut(put)) => put.ignore_value.into(),
+            Some(Request::RequestTxn(nested)) => in_txn(nested),
+            _ => 0,
+        })
+        .sum()
+    }
+
+    match &entry.op {
+        Some(Op::Put(put)) => put.ignore_value.into(),
+        Some(Op::Txn(txn)) => in_txn(txn),
+        _ => 0,
+    }
+}
+
 /// The gate at which writes wait for the applier.
 pub(crate) struct ApplierGate {
+    /// The size to assume for a value that a put keeps. See [`ApplierGate::new`].
+    kept_value_bytes: usize,
     /// Half of the light lane, for which nobody waits. That spares many writes of a flood the cost of the queue. Without
     /// it, the member falls so far behind in `flood-puts` that it spends its time on refusing calls.
     light_without_queue: FairSemaphore,
@@ -135,7 +156,8 @@ struct Demand {
 }
 
 impl Demand {
-    fn of(entry: &LogEntry, work: u64) -> Demand {
+    /// Each value that the entry keeps with `ignore_value` counts as `kept_value_bytes`.
+    fn of(entry: &LogEntry, work: u64, kept_value_bytes: usize) -> Demand {
         // Each byte counts whatever the operation, since only the permits limit the memory of queued entries.
         let bytes = entry.encoded_len();
         let work = work.max(bytes as u64).max(MIN_WORK);
@@ -146,6 +168,10 @@ impl Demand {
         };
 
         // A write takes its share of the lane's work or of its bytes, whichever is larger.
+        let bytes = match lane {
+            Lane::Light => bytes,
+            Lane::Heavy => bytes + kept_value_bytes * count_kept_values(entry),
+        };
         let permits_for_bytes = bytes.saturating_mul(lane.permits()) / LANE_BYTES;
         Demand {
             lane,
@@ -157,8 +183,12 @@ impl Demand {
 
 impl ApplierGate {
     /// Creates a gate whose lanes have their usual sizes, divided by `divisor`.
-    pub(crate) fn new(divisor: usize) -> ApplierGate {
+    ///
+    /// If all admitted writes may have to be applied at once, as a row of a journal is, pass the size of the largest
+    /// value as `kept_value_bytes`: an earlier write may yet give that size to a value that a put keeps. Otherwise pass 0.
+    pub(crate) fn new(divisor: usize, kept_value_bytes: usize) -> ApplierGate {
         ApplierGate {
+            kept_value_bytes,
             light_without_queue: FairSemaphore::new(Lane::Light.permits() / 2 / divisor),
             light: FairSemaphore::new(Lane::Light.permits() / 2 / divisor),
             heavy: FairSemaphore::new(Lane::Heavy.permits() / divisor),
@@ -174,7 +204,7 @@ impl ApplierGate {
         entry: &LogEntry,
         work: u64,
     ) -> Option<WritePermit> {
-        let demand = Demand::of(entry, work);
+        let demand = Demand::of(entry, work, self.kept_value_bytes);
         let semaphore = match demand.lane {
             Lane::Light => &self.light_without_queue,
             Lane::Heavy => &self.heavy,
@@ -215,7 +245,7 @@ impl ApplierGate {
     }
 
     async fn acquire(&self, store: &StateStore, entry: &LogEntry, work: u64) -> (Lane, Permits) {
-        let mut demand = Demand::of(entry, work);
+        let mut demand = Demand::of(entry, work, self.kept_value_bytes);
         loop {
             let permits = self
                 .lane(demand.lane)
@@ -231,7 +261,7 @@ impl ApplierGate {
             if estimate / 2 <= demand.work {
                 return (demand.lane, permits);
             }
-            demand = Demand::of(entry, estimate);
+            demand = Demand::of(entry, estimate, self.kept_value_bytes);
         }
     }
 
@@ -334,7 +364,7 @@ mod tests {
 
     /// Takes a permit for a write of this much work, and lets an applier that takes no time apply it.
     async fn write(gate: &Arc<ApplierGate>, work: u64) {
-        let demand = Demand::of(&LogEntry::default(), work);
+        let demand = Demand::of(&LogEntry::default(), work, 0);
         let permits = gate.lane(demand.lane).acquire(demand.permits, work).await;
         let permit = gate.permit(demand.lane, permits, Instant::now() + LIMIT);
         permit.applied(Instant::now(), work);
@@ -343,7 +373,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn heavy_writes_get_half_of_the_time_and_light_ones_pass_them() {
         const MILLISECOND_OF_WORK: u64 = 1_000_000;
-        let gate = Arc::new(ApplierGate::new(1));
+        let gate = Arc::new(ApplierGate::new(1, 0));
         let begun = Instant::now();
 
         let heavy = join_all((0..1_000).map(|_| write(&gate, MILLISECOND_OF_WORK)));
@@ -366,7 +396,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_pause_after_a_huge_write_is_limited() {
-        let gate = Arc::new(ApplierGate::new(1));
+        let gate = Arc::new(ApplierGate::new(1, 0));
         let begun = Instant::now();
         write(&gate, 60_000_000_000).await;
         write(&gate, 2 * MAX_LIGHT_WORK).await;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use stentor_conventions::memory::ReadSizes;
+use stentor_mvcc::internal::work;
 use stentor_proto::EtcdError;
 
 use super::threads::FairThreads;
@@ -82,7 +83,8 @@ impl ReadAdmission {
         self.medium.running() + self.large.running()
     }
 
-    /// Runs a blocking read of about `bytes` once a thread for its size is free.
+    /// Runs a blocking read of about `bytes` once a thread for its size is free. The read ends early if this future is
+    /// dropped.
     ///
     /// # Errors
     /// Returns `Stopped` if the member is stopping.
@@ -96,6 +98,11 @@ impl ReadAdmission {
         } else {
             &self.large
         };
+
+        // This future holds the only strong reference, so the read can tell that it was dropped.
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
+        let read = move || work::on_behalf_of(caller, read);
         threads.run_with_cost(self.workers, bytes, read).await
     }
 }

@@ -12,9 +12,9 @@ use stentor_conventions::invariant;
 use stentor_conventions::invariants::Violation;
 use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
-use stentor_proto::storagepb::LogEntry;
+use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::{CommittedEntry, MembershipChange, Payload};
-use stentor_state::{ApplyInput, ApplyOutcome};
+use stentor_state::{ApplyInput, ApplyOutcome, MAX_GROUP_BYTES};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -29,10 +29,6 @@ use crate::local_state::{LocalState, WriteRetry, WriteTarget};
 use crate::metrics::RequestKind;
 use crate::propose::{AppliedProposal, Pending, ProposalResult};
 use crate::storage::{Received, ReceivedStore};
-
-/// Bytes of entries after which a group is closed, so that a burst of large writes doesn't hold up small
-/// ones.
-const MAX_GROUP_BYTES: usize = 1 << 20;
 
 /// Commands for the applier, executed in order.
 pub(crate) enum ApplierCommand {
@@ -99,6 +95,8 @@ struct DecodedEntry {
     entry: Box<LogEntry>,
     /// Index of the entry. The checksum is set when it is applied.
     mark: ChecksumMark,
+    /// The entry's position, if its group may end with it.
+    possible_end: Option<LogPosition>,
     /// Set while a caller on this member waits for the response.
     proposer: Option<oneshot::Sender<ProposalResult>>,
     /// The [work](stentor_mvcc::internal::work) that applying the entry took.
@@ -121,6 +119,10 @@ impl ApplyInput for &mut DecodedEntry {
 
     fn is_awaited(&self) -> bool {
         self.proposer.is_some()
+    }
+
+    fn possible_end(&self) -> Option<LogPosition> {
+        self.possible_end
     }
 
     fn set_checksum(&mut self, checksum: u64) {
@@ -381,12 +383,21 @@ impl Applier {
                 entry.op = None;
             }
 
+            // A row of a journal ends with its cursor.
+            let may_end =
+                !self.keeps_commands_whole || matches!(entry.op, Some(Op::JournalCursor(_)));
             entries.push(DecodedEntry {
                 entry,
+                possible_end: may_end.then_some(encoded.position),
                 mark: ChecksumMark { index, checksum: 0 },
                 proposer,
                 work: 0,
             });
+        }
+
+        // The group's own end may lie behind its last entry, since no-op entries are omitted.
+        if let Some(last) = entries.last_mut() {
+            last.possible_end = None;
         }
 
         if group.change.is_some() {
@@ -400,22 +411,15 @@ impl Applier {
         })
     }
 
-    /// Applies a group and responds to its proposers. After a transient failure, the group is kept for a retry.
+    /// Applies a group and responds to its proposers. That takes several writes if its entries write more than they
+    /// contain. After a transient failure, the rest of the group is kept for a retry.
     fn apply(&mut self, mut group: PreparedGroup) -> Result<(), Halt> {
-        let stored = self.store_position().index;
-        invariant!(
-            stored == group.after,
-            "entries after {} are applied to a store that is at entry {stored}",
-            group.after
-        )?;
-
-        let start = Instant::now();
-        let store = &self.local.store;
-        let applied = store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
-            self.announce(start, group.last, group.change, outcomes?)
-        });
-        let Err(halt) = applied else {
-            return Ok(());
+        let halt = loop {
+            match self.apply_some(&mut group) {
+                Ok(()) if group.after == group.last.index => return Ok(()),
+                Ok(()) => {}
+                Err(halt) => break halt,
+            }
         };
 
         if halt.is_transient() {
@@ -427,6 +431,34 @@ impl Applier {
             }
         }
         Err(halt)
+    }
+
+    /// Applies as many entries of a group as fit into one write, and removes them from the group.
+    fn apply_some(&self, group: &mut PreparedGroup) -> Result<(), Halt> {
+        let stored = self.store_position().index;
+        invariant!(
+            stored == group.after,
+            "entries after {} are applied to a store that is at entry {stored}",
+            group.after
+        )?;
+
+        let start = Instant::now();
+        let store = &self.local.store;
+        let (count, last) =
+            store.apply_and_respond(&mut group.entries, group.last, |outcomes| {
+                let outcomes = outcomes?;
+                let count = outcomes.len();
+                let early_end = outcomes.last().and_then(|(entry, _)| entry.possible_end);
+
+                let last = early_end.unwrap_or(group.last);
+                let change = group.change.filter(|_| early_end.is_none());
+                self.announce(start, last, change, outcomes)
+                    .map(|()| (count, last))
+            })?;
+
+        group.entries.drain(..count);
+        group.after = last.index;
+        Ok(())
     }
 
     /// Announces an applied group: to the listeners, then to its proposers, and then to the driver.

@@ -309,11 +309,6 @@ fn a_store_whose_records_are_inconsistent_is_refused() {
 
     let cases = [
         (vec![change(3, creation(3, 3))], "history has 3/0, beyond"),
-        // An interrupted delete leaves only tombstones, so a put must not be rolled back with them.
-        (
-            vec![change(3, creation(3, 3)), unfinished()],
-            "history has 3/0, beyond",
-        ),
         (vec![negative()], "the revision is negative"),
         (vec![negative(), unfinished()], "the revision is negative"),
         (vec![long_key], "history has the key"),
