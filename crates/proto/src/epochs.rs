@@ -15,6 +15,7 @@ impl ResponseHeader {
 impl EpochsResponse {
     /// Returns whether the store has the same history up to `revision` as the one that has named `epoch` for this or a
     /// later revision.
+    #[doc(hidden)]
     pub fn continues(&self, epoch: u64, revision: Revision) -> bool {
         let mut rest = self.epochs.iter().skip_while(|listed| listed.id != epoch);
         if rest.next().is_none() {
