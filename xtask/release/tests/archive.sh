@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the checksums and the SBOM, and runs the programs of the archive: under qemu if they are for another processor.
+# Checks the checksums and the SBOM, and runs the programs of the archive under qemu.
 
 # shellcheck source=xtask/release/lib/test.sh
 source "$(dirname "$0")/../lib/test.sh"
@@ -23,10 +23,14 @@ step "the programs are stripped"
 [[ $(readelf --sections stentor stentorctl) != *@(.symtab|.debug_info|.debug_line)* ]] || fail "they have symbols"
 
 step "a write survives kill -9"
-emulator=()
+require "qemu-$cpu-static"
+emulator=("qemu-$cpu-static")
 if is_foreign; then
-    require "qemu-$cpu-static"
-    emulator=("qemu-$cpu-static" -L "/usr/$cpu-linux-gnu")
+    emulator+=(-L "/usr/$cpu-linux-gnu")
+fi
+if [[ $cpu == x86_64 ]]; then
+    # This processor has x86-64-v2 and nothing newer.
+    emulator+=(-cpu Nehalem)
 fi
 ctl=("${emulator[@]}" ./stentorctl --command-timeout 30s)
 for round in first second; do

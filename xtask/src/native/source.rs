@@ -116,10 +116,11 @@ const FLAGS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Returns the flags for hardware CRC-32C, which every server of the last decade has.
+/// Returns the flags for hardware CRC-32C. RocksDB uses on x86-64 whatever it was compiled for, without asking the
+/// processor, so these stay within x86-64-v2. Hypervisors may hide all that is newer, such as PCLMULQDQ.
 pub(crate) fn cpu_flags(arch: &str) -> &'static [&'static str] {
     match arch {
-        "x86_64" => &["-msse4.2", "-mpclmul"],
+        "x86_64" => &["-march=x86-64-v2"],
         "aarch64" => &["-march=armv8-a+crc+aes+crypto"],
         _ => &[],
     }
