@@ -130,6 +130,26 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_serves_again_when_the_forced_one_has_returned_out_of_its_reach() {
+    let mut cluster = TestCluster::start(5, &[]).await;
+    cluster.stop(1).await;
+    let others = [2, 3, 4, 5];
+    let leader = cluster.until_leader(&others).await;
+    let cut_off = if leader == 2 { 3 } else { 2 };
+
+    cluster.restart_with(1, "--force-new-cluster").await;
+    let leadership = cluster.member(cut_off).node.leadership.clone();
+    until(|| !leadership.watch().has_current_lineage()).await;
+
+    cluster.stop(1).await;
+    cluster.network().set_reachable(1, &[cut_off], false);
+    cluster.set_disks(1, Default::default());
+    cluster.restart(1).await;
+    until(|| leadership.watch().has_current_lineage()).await;
+    cluster.put(cut_off, "k", "v").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_forgotten_flag_to_force_compacts_nothing() {
     let mut cluster = TestCluster::start(1, &[]).await;
     let old = lineage(&cluster, 1).await;

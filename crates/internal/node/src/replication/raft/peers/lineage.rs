@@ -93,14 +93,16 @@ pub(super) fn forked_member(local: &LocalState, peer: u64, status: &Status) -> O
 /// The peers that refuse this member, and the [rivals] of its cluster. Only responses on outgoing connections count as
 /// refusals, since anybody can connect to this member.
 pub(super) struct Refusals {
-    /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
+    /// A refusal lasts until the other member accepts this one, even if it becomes unreachable. That of a forked member
+    /// also ends when the log shows that it has returned.
     by_member: Mutex<BTreeMap<u64, LineageRefusal>>,
     /// Includes records that no longer apply.
     rivals: watch::Sender<Rivals>,
 }
 
 struct LineageRefusal {
-    is_superseded: bool,
+    /// Set if the member continues without this one.
+    forked: Option<Rivals>,
     logged_at: Instant,
 }
 
@@ -163,7 +165,7 @@ impl Refusals {
         }
 
         let was_refused = local.lineage_status.borrow().is_refused;
-        let is_log_due = self.record(peer, reason);
+        let is_log_due = self.record(peer, forked_member(local, peer, status));
         self.update(local);
 
         let name = local.name_of(peer);
@@ -184,20 +186,19 @@ impl Refusals {
     }
 
     /// Records a refusal, and returns whether a log line about that member is due.
-    fn record(&self, peer: u64, reason: &str) -> bool {
+    fn record(&self, peer: u64, forked: Option<Rivals>) -> bool {
         let now = Instant::now();
-        let is_superseded = reason == SUPERSEDED;
         let mut by_member = self.by_member.lock();
 
         if let Some(last) = by_member.get_mut(&peer)
             && now < last.logged_at + LOG_INTERVAL
         {
-            last.is_superseded = is_superseded;
+            last.forked = forked;
             return false;
         }
 
         let refusal = LineageRefusal {
-            is_superseded,
+            forked,
             logged_at: now,
         };
         by_member.insert(peer, refusal);
@@ -216,17 +217,19 @@ impl Refusals {
         let by_member = self.by_member.lock();
         let view = local.view();
 
+        let is_in_force = |forked| rivals::in_force(forked, local.id(), view.members()) == forked;
+        let refuses = |id: &u64| {
+            let refusal = by_member.get(id);
+            refusal.is_some_and(|refusal| refusal.forked.is_none_or(is_in_force))
+        };
+
         let voters = view.members().voters().count();
-        let accepting = view
-            .members()
-            .voters()
-            .filter(|id| !by_member.contains_key(id))
-            .count();
+        let accepting = view.members().voters().filter(|id| !refuses(id)).count();
         // The first condition exempts an empty list of voters, where nobody refuses this member.
         let lacks_majority = accepting < voters && accepting <= voters / 2;
         let is_superseded = by_member
-            .iter()
-            .any(|(id, refusal)| refusal.is_superseded && view.members().get(*id).is_some());
+            .values()
+            .any(|refusal| refusal.forked.is_some_and(is_in_force));
 
         let new_status = LineageStatus {
             has_begun: view.lineage().id != 0,
