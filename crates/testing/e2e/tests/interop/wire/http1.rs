@@ -6,6 +6,11 @@ use tokio::net::TcpStream;
 
 use super::Transcript;
 
+/// Bits in the head of a WebSocket's frame.
+const FIN: u8 = 0x80;
+const TEXT: u8 = 0x01;
+const MASKED: u8 = 0x80;
+
 /// Returns the text of a request. `head` is the request line, and may be followed by headers.
 pub(super) fn request(head: &str, body: &str) -> String {
     let length = body.len();
@@ -114,6 +119,36 @@ impl Exchange {
         self.transcript
             .push(format!("{name}: {}", describe(&chunk)));
         Ok((size > 0).then(|| line_ends(&chunk)))
+    }
+
+    /// Sends a short text message on a WebSocket.
+    pub(super) async fn send_message(&mut self, text: &str) -> Result<()> {
+        ensure!(text.len() < 126, "this length needs further bytes");
+        // A client must mask its frames, but a mask of zeros changes nothing.
+        let head = [FIN | TEXT, MASKED | text.len() as u8, 0, 0, 0, 0];
+        let frame = [&head, text.as_bytes()].concat();
+        Ok(self.socket.write_all(&frame).await?)
+    }
+
+    /// Reads the frames of this many messages on a WebSocket.
+    pub(super) async fn await_messages(&mut self, mut count: usize) -> Result<()> {
+        while count > 0 {
+            let first_byte = self.socket.read_u8().await?;
+            let length = match self.socket.read_u8().await? {
+                126 => self.socket.read_u16().await?.into(),
+                127 => self.socket.read_u64().await?,
+                short => short.into(),
+            };
+            let mut payload = vec![0; length.try_into()?];
+            self.socket.read_exact(&mut payload).await?;
+
+            let is_last = first_byte & FIN != 0;
+            let (opcode, content) = (first_byte & !FIN, describe(&payload));
+            self.transcript
+                .push(format!("frame {opcode}, last: {is_last}, {content}"));
+            count -= usize::from(is_last);
+        }
+        Ok(())
     }
 
     /// Adds an action of the test to the transcript.

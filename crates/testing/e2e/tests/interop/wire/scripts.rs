@@ -351,7 +351,9 @@ async fn http_watches(script: &mut Script) -> Result<()> {
 
     let upgrade = "GET /v3/watch HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
-    let websocket = Exchange::open(&script.address, &request(upgrade, "")).await?;
+    let mut websocket = Exchange::open(&script.address, &request(upgrade, "")).await?;
+    websocket.send_message(create).await?;
+    websocket.await_messages(2).await?;
     let case = script.record_http("WebSocket", websocket.finish());
     case.differs(&differences::WEBSOCKET);
     Ok(())
