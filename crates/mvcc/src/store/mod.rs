@@ -348,7 +348,7 @@ impl<E: Extension> Store<E> {
     /// Returns whether a group is too large for one batch.
     fn is_written_ahead(&self, group: &Group<'_, E>) -> bool {
         !group.large_deletes.is_empty()
-            || group.written_bytes() > self.options.tombstone_bytes as u64
+            || group.history_bytes() > self.options.tombstone_bytes as u64
     }
 
     /// Writes an evaluated group.

@@ -86,6 +86,8 @@ pub struct Group<'a, E = ()> {
     pub(crate) sums: Sums,
     summed_records: usize,
     summed_ops: usize,
+    /// Size of the extension's records in `batch`.
+    extension_bytes: u64,
     /// Wall-clock time of the current write, in milliseconds since the Unix epoch.
     time_unix_ms: u64,
     /// The user who makes the current write, if that is recorded.
@@ -131,6 +133,7 @@ impl<E: Extension> Group<'_, E> {
             batch: Batch::default(),
             sums: base.sums,
             summed_records: 0,
+            extension_bytes: 0,
             summed_ops: 0,
             time_unix_ms: 0,
             user: None,
@@ -361,7 +364,10 @@ impl<E: Extension> Group<'_, E> {
             !meta::is_own(&key),
             "the record {key:?} belongs to the store"
         );
-        self.batch.put(Family::Meta, key, value.into());
+        let value = value.into();
+        work::add(work::of_bytes(value.len()));
+        self.extension_bytes += value.len() as u64;
+        self.batch.put(Family::Meta, key, value);
     }
 
     /// Like [`put_record`](Self::put_record), but the [running checksum](View::checksum) counts `summed` as the value.
@@ -543,8 +549,13 @@ impl<E: Extension> Group<'_, E> {
         }
     }
 
-    /// Returns the number of bytes that the group has written so far.
+    /// Returns the number of bytes that the group has written so far, with the records of the extension.
     pub fn written_bytes(&self) -> u64 {
+        self.history_bytes() + self.extension_bytes
+    }
+
+    /// Returns the number of bytes that the group has added to the history.
+    pub(crate) fn history_bytes(&self) -> u64 {
         self.logical_bytes - self.base.logical_bytes
     }
 

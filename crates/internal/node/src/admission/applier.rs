@@ -19,7 +19,7 @@ use stentor_mvcc::LeaseId;
 use stentor_mvcc::internal::{cost, work};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{TxnRequest, request_op::Request};
-use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::storagepb::{AuthChange, LogEntry, auth_change::Change, log_entry::Op};
 use stentor_state::{StateStore, StateView};
 use stentor_transport::{FairSemaphore, Gate, Permits, ReservedMemory};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -77,6 +77,7 @@ fn is_light(entry: &LogEntry, work: u64) -> bool {
     match &entry.op {
         Some(Op::Put(put)) => !put.ignore_value,
         Some(Op::Txn(txn)) => is_bounded(txn),
+        Some(Op::Auth(change)) => !rewrites_account(change),
         _ => true,
     }
 }
@@ -99,7 +100,12 @@ fn is_bounded(txn: &TxnRequest) -> bool {
     })
 }
 
-/// Returns the number of puts with `ignore_value` in an entry.
+/// Returns whether a change may write a whole user or role again, as a put with `ignore_value` does with its value.
+fn rewrites_account(change: &AuthChange) -> bool {
+    !matches!(change.change, Some(Change::Login(_)))
+}
+
+/// Returns how many existing values or accounts an entry writes again.
 fn count_kept_values(entry: &LogEntry) -> usize {
     fn in_txn(txn: &TxnRequest) -> usize {
         let ops = txn.success.iter().chain(&txn.failure);
@@ -114,6 +120,7 @@ fn count_kept_values(entry: &LogEntry) -> usize {
     match &entry.op {
         Some(Op::Put(put)) => put.ignore_value.into(),
         Some(Op::Txn(txn)) => in_txn(txn),
+        Some(Op::Auth(change)) => rewrites_account(change).into(),
         _ => 0,
     }
 }
