@@ -4,6 +4,8 @@ mod backpressure;
 mod encrypted;
 mod forced;
 mod frozen;
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+mod memory;
 mod restored;
 mod shrunk;
 mod strangers;
