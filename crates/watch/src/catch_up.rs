@@ -22,7 +22,7 @@ use crate::integrity::InternalError;
 use crate::watcher::{Watcher, WatcherOptions};
 
 /// Maximum number of changes that a stream searches for on its own thread, which takes microseconds.
-const MAX_INLINE_SEARCH_CHANGES: usize = 32;
+pub(crate) const MAX_INLINE_SEARCH_CHANGES: usize = 32;
 
 /// Number of changes after which a lookup ends with the current revision. Bounds its time if the values are small.
 const MAX_LOOKUP_CHANGES: usize = 1024;
@@ -61,7 +61,7 @@ pub(crate) struct MissedRevisions {
     span: Span,
     options: WatcherOptions,
     from: Revision,
-    to: Revision,
+    pub(crate) to: Revision,
     strategy: ReadStrategy,
     phase: CatchUpPhase,
 }
@@ -136,10 +136,11 @@ fn find_chunk(
         ));
     }
 
-    // Otherwise try the chunk cache. A chunk that ends before the first of the changes is of no use.
+    // Otherwise try the chunk cache. A chunk that ends before the first of the changes is of no use, and an outline
+    // takes more reads than a lookup.
     let cached = hub.chunk_cache.get(from, Some(span))?;
     let has_change = ids.iter().any(|id| id.revision <= cached.to);
-    has_change.then_some(cached)
+    (has_change && !cached.is_outlined()).then_some(cached)
 }
 
 /// Returns false if the key index shows that these revisions have no change of `span`.
@@ -154,7 +155,7 @@ pub(crate) fn may_have_changed(
 
 /// Returns the ids of the changes of `span` in revisions `from..=to`, in order. Returns `None` if there are more than
 /// `limit` changes since `from`, or if the index lacks some of these revisions.
-fn search_index(
+pub(crate) fn search_index(
     history: &dyn HistoryView,
     span: &Span,
     (from, to): (Revision, Revision),
@@ -175,6 +176,10 @@ fn sorted_up_to(mut ids: Vec<ChangeId>, to: Revision) -> Vec<ChangeId> {
 }
 
 impl MissedRevisions {
+    pub(crate) fn is_scan(&self) -> bool {
+        matches!(self.strategy, ReadStrategy::ScanTo(_))
+    }
+
     /// Reads the next chunk, or takes it from the cache if another stream has just read it. A sparse chunk is limited
     /// to about `sparse_bytes`.
     ///

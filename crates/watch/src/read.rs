@@ -21,6 +21,7 @@ use crate::history::net_changes::NetChangesPage;
 use crate::history::origin::EventOrigin;
 use crate::history::outline::Measurement;
 use crate::history::prev_kv_cache::PrevKvCache;
+use crate::history::read_ahead::{ReadAhead, Upcoming};
 use crate::outbox::{EventRange, PIECE_BYTES};
 use crate::sync::MutexGuard;
 use crate::watcher::{WatcherKey, WatcherOptions};
@@ -41,6 +42,8 @@ pub(crate) enum ReadRequest {
     Changes {
         watcher: WatcherKey,
         missed: MissedRevisions,
+        /// This watcher and those after it, if they may share the read.
+        upcoming: Vec<Upcoming>,
     },
     /// The next events of a large response.
     Excerpt(RemainingEvents),
@@ -122,6 +125,8 @@ pub(crate) enum ReadResult {
         watcher: WatcherKey,
         result: Result<Option<(Arc<HistoryChunk>, ReadStrategy)>, ReadFailure>,
     },
+    /// The changes of the watcher that has asked for them, and of further ones.
+    ReadAhead(Box<ReadAhead>),
     Survey {
         watcher: WatcherKey,
         result: Result<Survey, ReadFailure>,
@@ -184,7 +189,11 @@ impl HistoryRead {
         };
 
         let found = match *self.request {
-            ReadRequest::Changes { watcher, missed } => reader.changes(watcher, missed),
+            ReadRequest::Changes {
+                watcher,
+                missed,
+                upcoming,
+            } => reader.changes(watcher, missed, &upcoming),
             ReadRequest::Excerpt(remaining) => reader.excerpt(&remaining),
             ReadRequest::Measure(request) => reader.measure(&request),
             ReadRequest::PrevKvs(request) => reader.prev_kvs(request),
@@ -205,7 +214,22 @@ struct HistoryReader<'a> {
 }
 
 impl HistoryReader<'_> {
-    fn changes(&self, watcher: WatcherKey, missed: MissedRevisions) -> ReadResult {
+    fn changes(
+        &self,
+        watcher: WatcherKey,
+        missed: MissedRevisions,
+        upcoming: &[Upcoming],
+    ) -> ReadResult {
+        if !upcoming.is_empty() && !missed.is_scan() {
+            // A failure may concern another watcher. If it concerns this one, the ordinary read reports it.
+            let shared = ReadAhead::read(self.hub, &*self.hub.history.view(), upcoming, missed.to);
+            if let Ok(shared) = shared
+                && shared.chunks.contains_key(&watcher)
+            {
+                return ReadResult::ReadAhead(Box::new(shared));
+            }
+        }
+
         let result = self.origin.read(self.hub, |history| {
             missed.read(self.hub, history, self.origin, self.chunk_bytes)
         });

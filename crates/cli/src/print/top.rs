@@ -37,13 +37,13 @@ impl Printer {
         } else {
             format!("(total of {})", self.key(&total.key))
         };
-        // Leases belong to no prefix. Add them to the total of the whole store, so that it matches the quota usage.
-        let lease_bytes = if total.key.is_empty() {
-            response.lease_bytes
-        } else {
-            0
-        };
-        total.stored_bytes += lease_bytes;
+        // These belong to no prefix. Add them to the total of the whole store, so that it matches the quota usage.
+        let mut beside_keys = vec![
+            (response.lease_bytes, "(leases)"),
+            (response.account_bytes, "(users and roles)"),
+        ];
+        beside_keys.retain(|(bytes, _)| *bytes > 0 && total.key.is_empty());
+        total.stored_bytes += beside_keys.iter().map(|(bytes, _)| bytes).sum::<u64>();
         table.row(usage_cells(&total, response.unexplained_bytes, name));
 
         for usage in &response.rows {
@@ -53,8 +53,8 @@ impl Printer {
             table.row(usage_cells(others, 0, "(other keys)".to_owned()));
         }
 
-        if lease_bytes > 0 {
-            table.row(size_cells(lease_bytes, "(leases)"));
+        for (bytes, name) in beside_keys {
+            table.row(size_cells(bytes, name));
         }
         if response.unexplained_bytes > 0 {
             let name = if total.history_estimated || total.bytes_estimated {
@@ -188,7 +188,8 @@ mod tests {
             rows: vec![sampled],
             others: Some(exact),
             unexplained_bytes: 1_024,
-            lease_bytes: 512,
+            lease_bytes: 256,
+            account_bytes: 256,
             used_bytes: 5_632,
             quota_bytes: 5_632,
             coverage: Some(Coverage {
@@ -207,7 +208,8 @@ mod tests {
 5.5 KiB   ~3 KiB  ~1.5 KiB     2         3      ~1.5        0+  (total)
  ~2 KiB   ~512 B  ~1.5 KiB     2         3      ~1.5        0+  "/a\x1b/"
   2 KiB    2 KiB       0 B     2         3       1.5         0  (other keys)
-  512 B        -         -     -         -         -         -  (leases)
+  256 B        -         -     -         -         -         -  (leases)
+  256 B        -         -     -         -         -         -  (users and roles)
   1 KiB        -         -     -         -         -         -  (missed by the sample, or compacted and not freed yet)
 
 The store uses 5.5 KiB of its quota of 5.5 KiB (100 %). A compaction would free ~1.5 KiB.

@@ -6,13 +6,15 @@
 //!   decides which certificates are accepted.
 //! - **Files.** [`durable`] changes files so that they survive a power failure. [`layout`], [`placeholder`] and
 //!   [`db_backup`] describe the data directory, which both the server and `stentorctl` write.
-//! - **Resources.** [`cpu`] decides when long work gives way to requests, and [`memory`] divides the memory limit.
+//! - **Resources.** [`cpu`] decides when long work gives way to requests, [`memory`] divides the memory limit, and
+//!   [`allowance`] limits what clients can pile up.
 //! - **Units.** [`parse_bool`], [`parse_duration`] and [`parse_size`] define the notation of all flags.
 //! - **Input.** [`text`] reads text files and lists, and [`password`] reads passwords.
 //!
 //! Code belongs here only if several crates must agree on it, and none of them can own it. This crate depends on no
 //! other part of Stentor, and knows nothing about the protocol or the store.
 
+pub mod allowance;
 mod boolean;
 pub mod cpu;
 pub mod db_backup;

@@ -12,10 +12,16 @@
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
+/// Memory of an idle stream. Measured by the benchmark `idle-streams`.
+pub const STREAM_BYTES: usize = 6_000;
+
+/// Memory of a watcher, apart from its range. Measured by the benchmark `idle-keys`.
+pub const WATCHER_BYTES: usize = 200;
+
 /// The sizes of a member's caches and buffers.
 ///
 /// They are upper bounds that only a flood reaches. They add up to a little more than half of the limit, which leaves
-/// the rest for the key index, watchers and connections.
+/// the rest for the *state*: the key index, watchers, streams and connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemorySizes {
     /// Requests, and responses that clients haven't read yet. Guessed: a third of the limit.
@@ -41,6 +47,9 @@ pub struct MemorySizes {
     /// Committed entries that wait for the applier, before the member stops receiving entries. Guessed. It is high,
     /// since a follower that falls behind the leader's log needs a whole snapshot.
     pub unapplied_bytes: usize,
+    /// The most that watchers may take, and likewise idle streams. Derived: either can have all that is left for the
+    /// state, so that a client is refused only when the member is in danger.
+    pub state_bytes: usize,
 }
 
 impl MemorySizes {
@@ -51,6 +60,7 @@ impl MemorySizes {
             ReadSizes::of(limit_bytes / 6),
             limit_bytes / 40,
             at_least(limit_bytes / 512, 4 * MIB),
+            limit_bytes / 2,
         )
     }
 
@@ -62,6 +72,7 @@ impl MemorySizes {
             self.reads,
             self.pair_cache_bytes / 16,
             self.memtable_bytes / 2,
+            self.state_bytes,
         )
     }
 
@@ -70,6 +81,7 @@ impl MemorySizes {
         reads: ReadSizes,
         pair_cache_bytes: usize,
         memtable_bytes: usize,
+        state_bytes: usize,
     ) -> MemorySizes {
         let replication_window_bytes = 3 * memtable_bytes;
         MemorySizes {
@@ -83,6 +95,7 @@ impl MemorySizes {
             event_cache_bytes: memtable_bytes / 2 * 3,
             replication_window_bytes,
             unapplied_bytes: at_least(buffers.total_bytes / 3, 3 * replication_window_bytes),
+            state_bytes,
         }
     }
 }

@@ -17,9 +17,9 @@ impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Status {
         match error {
             ProposeError::Etcd(error) => error.into(),
-            ProposeError::NeedsVersion { .. } | ProposeError::MembersComeAndGo => {
-                Status::failed_precondition(error.to_string())
-            }
+            ProposeError::NeedsVersion { .. }
+            | ProposeError::OverLimit(_)
+            | ProposeError::MembersComeAndGo => Status::failed_precondition(error.to_string()),
             // The outcome of a write is unknown, and another member may still work.
             ProposeError::Halted(Halt::Journal(_) | Halt::Internal(_)) => EtcdError::Stopped.into(),
             ProposeError::Halted(halt) if halt.is_internal() => EtcdError::Stopped.into(),

@@ -161,6 +161,9 @@ impl Writes {
         if let Op::Put(put) = op {
             self.check_space(Growth::Put(put)).await?;
             check::put(put)?;
+        } else {
+            let bytes = self.local.view().check_limits(op)?;
+            self.check_space(Growth::Accounts(bytes)).await?;
         }
 
         // 2. Permissions, and an estimate of the work.

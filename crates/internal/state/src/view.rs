@@ -84,8 +84,13 @@ impl StateView {
     }
 
     /// Returns the number of bytes that count towards the space quota: the size of the
-    /// [keys](stentor_mvcc::View::counted_bytes), and [`LEASE_BYTES`] for each lease.
+    /// [keys](stentor_mvcc::View::counted_bytes), the leases, and the [users and roles](Auth::counted_bytes).
     pub fn used_bytes(&self) -> u64 {
-        self.counted_bytes() + self.leases().len() as u64 * LEASE_BYTES
+        self.counted_bytes() + self.lease_bytes() + self.auth().counted_bytes()
+    }
+
+    /// Returns the number of bytes that the leases count: [`LEASE_BYTES`] each.
+    pub fn lease_bytes(&self) -> u64 {
+        self.leases().len() as u64 * LEASE_BYTES
     }
 }

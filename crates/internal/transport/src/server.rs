@@ -112,7 +112,10 @@ fn spawn_connection(
     busy: &BusyQueue,
 ) {
     let id = server.next_client_id(accepted.peer);
-    let connection = Arc::new(ConnectionState::new(server.open_account(id)));
+    let connection = Arc::new(ConnectionState::new(
+        server.open_account(id),
+        server.streams.share(),
+    ));
     if let Some(slot) = accepted.slot {
         slot.observe(&connection);
     }

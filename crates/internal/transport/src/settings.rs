@@ -9,6 +9,8 @@ use stentor_conventions::memory::BufferSizes;
 pub struct TransportSettings {
     /// Maximum number of concurrent streams of a connection. `None` means no limit.
     pub max_concurrent_streams: Option<u32>,
+    /// Number of streaming calls that all connections together may have open. One connection gets at most half.
+    pub max_streams: usize,
     /// Limits and intervals of HTTP/2 pings.
     pub keepalive: Keepalive,
     /// Maximum size of a gRPC request message in bytes, compressed or not. Services then receive whole, uncompressed

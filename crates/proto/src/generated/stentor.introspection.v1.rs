@@ -371,7 +371,7 @@ pub struct TopResponse {
         super::super::super::etcdserverpb::ResponseHeader,
     >,
     /// All keys with the requested prefix. For the empty prefix, its stored_bytes are exact, and together with lease_bytes
-    /// they are used_bytes.
+    /// and account_bytes they are used_bytes.
     #[prost(message, optional, tag = "2")]
     #[cfg_attr(
         feature = "serde",
@@ -399,6 +399,9 @@ pub struct TopResponse {
     /// the part of used_bytes that leases count, without their keys
     #[prost(uint64, tag = "7")]
     pub lease_bytes: u64,
+    /// the part of used_bytes that users and roles count
+    #[prost(uint64, tag = "11")]
+    pub account_bytes: u64,
     /// what the whole store counts towards the quota, as dbSize of Status
     #[prost(uint64, tag = "5")]
     pub used_bytes: u64,

@@ -247,7 +247,7 @@ section! {
     MAX_SNAPSHOTS: Uint = Ignored("max-snapshots", "5", "Maximum number of snapshot files to keep");
     MAX_WALS: Uint = Ignored("max-wals", "5", "Maximum number of write-ahead log files to keep");
     MEMORY_MLOCK: Bool = Ignored("memory-mlock", "false", "Lock the memory of the process, so that it isn't swapped out");
-    QUOTA_BACKEND_BYTES: Limit = Acts("quota-backend-bytes", "0", "Maximum size of keys, values, history and leases, such as 32GiB; 0 for 8 GiB, negative for no limit");
+    QUOTA_BACKEND_BYTES: Limit = Acts("quota-backend-bytes", "0", "Maximum size of keys, values, history, leases, users and roles, such as 32GiB; 0 for 8 GiB, negative for no limit");
     BACKEND_BBOLT_FREELIST_TYPE: Text = Ignored("backend-bbolt-freelist-type", "map", "Freelist type of etcd's storage engine");
     BACKEND_BATCH_INTERVAL: Duration = Ignored("backend-batch-interval", "0", "Maximum time between commits of etcd's storage engine");
     BACKEND_BATCH_LIMIT: Int = Ignored("backend-batch-limit", "0", "Maximum operations per commit of etcd's storage engine");

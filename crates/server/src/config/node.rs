@@ -17,6 +17,7 @@ impl Config {
         HubOptions {
             recent_bytes: memory.recent_events_bytes,
             cache_bytes: memory.event_cache_bytes,
+            watcher_bytes: memory.state_bytes,
             remote_bytes: memory.reads.total_bytes,
             compacted_start: self.compacted_start,
             ..HubOptions::default()

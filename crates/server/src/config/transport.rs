@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use stentor_conventions::memory::STREAM_BYTES;
 use stentor_proto::grpc::methods::METHODS;
 use stentor_transport::{Keepalive, TransportSettings, Url};
 
@@ -71,6 +72,7 @@ impl Config {
         let memory = &self.node.memory;
         TransportSettings {
             max_concurrent_streams,
+            max_streams: memory.state_bytes / STREAM_BYTES,
             keepalive: self.keepalive,
             max_message_bytes: self.max_message_bytes(),
             buffers: memory.buffers.with_room_for(self.max_message_bytes()),

@@ -36,6 +36,8 @@ pub(crate) struct Measurement {
     pub(crate) used_bytes: u64,
     /// The part of `used_bytes` that leases take.
     pub(crate) lease_bytes: u64,
+    /// The part of `used_bytes` that users and roles take.
+    pub(crate) account_bytes: u64,
     pub(crate) breakdown: Breakdown,
     /// Time to wait before the next measurement.
     pub(crate) pause: Duration,
@@ -75,7 +77,8 @@ pub(crate) fn measure(
     Ok(Measurement {
         revision: view.revision(),
         used_bytes: view.used_bytes(),
-        lease_bytes: view.used_bytes() - view.counted_bytes(),
+        lease_bytes: view.lease_bytes(),
+        account_bytes: view.auth().counted_bytes(),
         breakdown,
         pause: MIN_PAUSE.max(work_time * PAUSE_FACTOR),
     })

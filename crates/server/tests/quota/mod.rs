@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, RequestOp, TxnRequest,
+    AlarmMember, AlarmRequest, AlarmType, AuthRoleAddRequest, AuthRoleDeleteRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest,
 };
 use stentor_state::LEASE_BYTES;
 
@@ -423,4 +424,47 @@ async fn the_corrupt_alarm_blocks_every_write() {
         .unwrap();
     assert_eq!(server.put("k", "w").await, 3);
     assert!(!server.http("/metrics").await.contains(shown));
+}
+
+#[tokio::test(start_paused = true)]
+async fn roles_count_towards_the_quota_and_can_be_deleted_when_it_is_full() {
+    let server = TestMember::start(&[SMALL]).await;
+    let mut auth = AuthClient::new(server.channel());
+    let name = |n: usize| format!("{n:01000}");
+    let add = |n| AuthRoleAddRequest { name: name(n) };
+
+    let mut fitted = 0;
+    while fitted < 100 && auth.role_add(add(fitted)).await.is_ok() {
+        fitted += 1;
+    }
+    assert!((40..45).contains(&fitted), "{fitted} roles");
+    refused(auth.role_add(add(fitted)).await, EtcdError::NoSpace);
+    refused(auth.role_add(add(0)).await, EtcdError::RoleAlreadyExist);
+
+    let delete = AuthRoleDeleteRequest { role: name(0) };
+    auth.role_delete(delete).await.unwrap();
+    auth.role_add(add(fitted)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_cannot_pile_up_alarms() {
+    let server = TestMember::start(&[]).await;
+    let mut maintenance = server.maintenance();
+    let request = |action: AlarmAction, member_id| AlarmRequest {
+        action: action.into(),
+        member_id,
+        alarm: AlarmType::Nospace.into(),
+    };
+    let raise = |member_id| request(AlarmAction::Activate, member_id);
+
+    for member_id in 1..=1_000 {
+        maintenance.alarm(raise(member_id)).await.unwrap();
+    }
+    let refusal = maintenance.alarm(raise(1_001)).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::FailedPrecondition);
+    assert!(refusal.message().contains("disarm"), "{refusal}");
+
+    let disarm = request(AlarmAction::Deactivate, 1);
+    maintenance.alarm(disarm).await.unwrap();
+    maintenance.alarm(raise(1_001)).await.unwrap();
 }

@@ -15,9 +15,6 @@ pub(crate) enum SpanKind {
     Interval,
 }
 
-/// Size in bytes above which a range counts towards [`HubOptions::range_bytes`](crate::engine::HubOptions::range_bytes).
-const LONG_BYTES: usize = 1 << 10;
-
 /// A non-empty range of keys.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Span {
@@ -55,16 +52,15 @@ impl Span {
         }
     }
 
-    /// Returns the size in bytes if it exceeds [`LONG_BYTES`], and 0 otherwise. The size of a prefix includes its
-    /// implied end, so that [`Span::into_interval`] doesn't change the result.
-    pub(crate) fn long_bytes(&self) -> usize {
+    /// Returns the size in bytes. That of a prefix includes its implied end, so that [`Span::into_interval`] doesn't
+    /// change the result.
+    pub(crate) fn size_bytes(&self) -> usize {
         let end_len = match self.kind {
             SpanKind::Prefix => last_incrementable(&self.bytes).map_or(0, |last| last + 1),
             _ => 0,
         };
 
-        let bytes = self.bytes.len() + end_len;
-        if bytes > LONG_BYTES { bytes } else { 0 }
+        self.bytes.len() + end_len
     }
 
     pub(crate) fn kind(&self) -> SpanKind {
@@ -191,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_prefix_counts_the_same_as_its_interval() {
+    fn a_prefix_counts_the_same_as_its_interval() {
         for (suffix, bytes) in [(&b""[..], 1_200), (b"\xff\xff", 1_202)] {
             let span = Span::of(&KeyInterval::prefix([&[b'a'; 600][..], suffix].concat()));
             assert_eq!(
-                (span.long_bytes(), span.into_interval().long_bytes()),
+                (span.size_bytes(), span.into_interval().size_bytes()),
                 (bytes, bytes)
             );
         }

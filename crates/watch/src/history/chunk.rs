@@ -212,7 +212,7 @@ impl HistoryChunk {
 
     /// Marks a chunk that has only the changes of `span`.
     pub(crate) fn sparse(mut self, span: Span) -> HistoryChunk {
-        self.bytes += span.long_bytes();
+        self.bytes += span.size_bytes();
         self.span = Some(span);
         self
     }

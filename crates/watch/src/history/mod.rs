@@ -8,6 +8,7 @@ pub(crate) mod net_changes;
 pub(crate) mod origin;
 pub(crate) mod outline;
 pub(crate) mod prev_kv_cache;
+pub(crate) mod read_ahead;
 pub(crate) mod recent;
 
 use std::ops::ControlFlow;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
+use stentor_conventions::allowance::Allowance;
 use stentor_conventions::harmless_bug;
 use stentor_conventions::invariants::should_audit;
 use stentor_mvcc::history::{Archive, Archived};
@@ -64,9 +65,9 @@ pub struct HubOptions {
     /// Bytes read from history at a time; less while many streams are reading. A larger revision is kept whole
     /// only if it fits the cache. Also limits the memory, and thereby the time, of a search in the key index.
     pub chunk_bytes: usize,
-    /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
-    /// with "too many requests".
-    pub range_bytes: usize,
+    /// Memory in bytes for all watchers, of which one stream gets at most half. Further watchers are refused with "too
+    /// many requests".
+    pub watcher_bytes: usize,
     /// Bytes of unsent events from a [`RelaySource`](crate::engine::RelaySource) that streams share. One item can
     /// exceed this. After that, each stream keeps [its own](crate::engine::WatchStream::excess_bytes).
     pub remote_bytes: usize,
@@ -75,13 +76,13 @@ pub struct HubOptions {
 }
 
 impl Default for HubOptions {
-    /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, 64 MiB of long ranges, and 32 MiB of remote events.
+    /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, 2 GiB of watchers, and 32 MiB of remote events.
     fn default() -> HubOptions {
         HubOptions {
             recent_bytes: 8 << 20,
             cache_bytes: 16 << 20,
             chunk_bytes: 1 << 20,
-            range_bytes: 64 << 20,
+            watcher_bytes: 2 << 30,
             remote_bytes: 32 << 20,
             compacted_start: CompactedStart::Accept,
         }
@@ -130,8 +131,7 @@ pub struct Hub {
     /// Number of streams with watchers that are catching up from history.
     pub(crate) readers: AtomicUsize,
     pub(crate) totals: Totals,
-    /// Total size of the long ranges being watched.
-    range_bytes: AtomicUsize,
+    pub(crate) watcher_memory: Allowance,
     pub(crate) options: HubOptions,
 }
 
@@ -211,7 +211,7 @@ impl Hub {
             large_reads: Mutex::default(),
             readers: AtomicUsize::new(0),
             totals: Totals::default(),
-            range_bytes: AtomicUsize::new(0),
+            watcher_memory: Allowance::new(options.watcher_bytes),
             options,
         })
     }
@@ -351,33 +351,11 @@ impl Hub {
 
         if streams.is_empty() {
             let readers = self.readers.load(Ordering::Relaxed);
-            let range_bytes = self.range_bytes.load(Ordering::Relaxed);
-            if readers != 0 || range_bytes != 0 {
-                // These counts only divide memory among streams.
-                harmless_bug!(
-                    "the last stream has left {readers} readers and {range_bytes} bytes of ranges behind"
-                );
+            if readers != 0 {
+                // This count only divides memory among streams.
+                harmless_bug!("the last stream has left {readers} readers behind");
             }
         }
-    }
-
-    /// Counts a long range against the limit. Returns `false` if it would be exceeded.
-    pub(crate) fn reserve_range(&self, bytes: usize) -> bool {
-        if bytes == 0 {
-            return true;
-        }
-
-        let reservation =
-            self.range_bytes
-                .try_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
-                    let total = reserved.checked_add(bytes)?;
-                    (total <= self.options.range_bytes).then_some(total)
-                });
-        reservation.is_ok()
-    }
-
-    pub(crate) fn release_ranges(&self, bytes: usize) {
-        self.range_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Returns the newest revision for which notifications may already have been sent. Read it after adding a range to

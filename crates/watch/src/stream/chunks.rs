@@ -9,13 +9,14 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
-use crate::catch_up::{self, CatchUpPhase, ReadStrategy};
+use crate::catch_up::{self, CatchUpPhase, MissedRevisions, ReadStrategy};
 use crate::collections::span::Span;
 use crate::engine::{HistoryRead, Hub, StoreRevisions};
 use crate::history::chunk::{Events, HistoryChunk, PrevKv};
 use crate::history::excerpt::{Excerpt, RemainingEvents};
 use crate::history::origin::EventOrigin;
 use crate::history::outline::{Measurement, Outline};
+use crate::history::read_ahead::{ReadAhead, ReadAheadWindow, Upcoming};
 use crate::outbox::{EncodedEvent, EventRange};
 use crate::read::{MeasureRequest, ReadRequest, is_creation};
 use crate::watcher::{Watcher, WatcherKey};
@@ -32,6 +33,9 @@ pub(super) struct HeldHistory {
     pub(super) origin: EventOrigin,
     /// The chunk that events are taken from.
     pub(super) chunk: Option<Arc<HistoryChunk>>,
+    /// The chunks for the next turns of unsynced watchers.
+    read_ahead: HashMap<WatcherKey, Arc<HistoryChunk>>,
+    read_ahead_window: ReadAheadWindow,
     /// Events of the large response, if no chunk has them.
     pub(super) excerpt: Option<Excerpt>,
     /// Previous key-value pairs from the last read.
@@ -51,6 +55,8 @@ impl HeldHistory {
             readers: 1,
             origin: EventOrigin::History,
             chunk: None,
+            read_ahead: HashMap::new(),
+            read_ahead_window: ReadAheadWindow::default(),
             excerpt: None,
             prev_kvs: HashMap::new(),
             measurement: None,
@@ -64,8 +70,8 @@ impl HeldHistory {
         self.exhausted_at == Some(tip) && self.hub.history.view().revision() < tip.revision
     }
 
-    /// Returns a chunk with the next changes of an unsynced watcher. If the chunk isn't in memory, the `Err` is the
-    /// read that fetches it.
+    /// Returns a chunk with the next changes of an unsynced watcher. If the chunk isn't in memory, the `Err` is what has
+    /// to be [read](HeldHistory::read_changes).
     pub(super) fn for_unsynced(
         &mut self,
         (key, watcher): (WatcherKey, &Watcher),
@@ -73,29 +79,55 @@ impl HeldHistory {
         phase: CatchUpPhase,
         strategy: &mut ReadStrategy,
         unsynced_count: usize,
-    ) -> Result<Arc<HistoryChunk>, HistoryRead> {
+    ) -> Result<Arc<HistoryChunk>, MissedRevisions> {
         self.readers = unsynced_count as u32;
 
-        if let Some(chunk) = self.take_held(watcher.from(), Some(&watcher.span)) {
-            return Ok(self.hold(chunk));
+        if let Some(chunk) = self.read_ahead.remove(&key) {
+            self.chunk = Some(chunk);
         }
+        let chunk = match self.take_held(watcher.from(), Some(&watcher.span)) {
+            Some(held) => held,
+            None => catch_up::from_memory(&self.hub, watcher, tip, phase, strategy)?,
+        };
+        Ok(self.hold(chunk))
+    }
 
-        match catch_up::from_memory(&self.hub, watcher, tip, phase, strategy) {
-            Ok(chunk) => Ok(self.hold(chunk)),
-            Err(missed) => {
-                // Divide the cache among the unsynced watchers, so that each one's sparse chunk stays cached until its
-                // next turn.
-                let chunk_bytes = self.hub.chunk_bytes_among(unsynced_count);
-                let read = self.read(ReadRequest::Changes {
-                    watcher: key,
-                    missed,
-                });
-                Err(HistoryRead {
-                    chunk_bytes,
-                    ..read
-                })
-            }
+    /// Returns the read of what a watcher has missed. `queued` are the watchers whose turns come next.
+    pub(super) fn read_changes<'a>(
+        &mut self,
+        (key, watcher): (WatcherKey, &'a Watcher),
+        missed: MissedRevisions,
+        queued: impl Iterator<Item = (WatcherKey, &'a Watcher)>,
+    ) -> HistoryRead {
+        let sharing = self
+            .read_ahead_window
+            .for_next_read()
+            .min(self.readers as usize);
+        let may_share = sharing > 1 && self.origin == EventOrigin::History;
+        let upcoming = std::iter::once((key, watcher))
+            .chain(queued)
+            .take(if may_share { sharing } else { 0 })
+            .map(|(key, watcher)| Upcoming::of(key, watcher))
+            .collect();
+
+        // Divide the cache among the unsynced watchers, so that each one's sparse chunk stays cached until its next
+        // turn.
+        let chunk_bytes = self.hub.chunk_bytes_among(self.readers as usize);
+        let read = self.read(ReadRequest::Changes {
+            watcher: key,
+            missed,
+            upcoming,
+        });
+        HistoryRead {
+            chunk_bytes,
+            ..read
         }
+    }
+
+    /// Holds what was read for the next turns.
+    pub(super) fn hold_read_ahead(&mut self, read_ahead: ReadAhead) {
+        self.read_ahead = read_ahead.chunks;
+        self.prev_kvs = read_ahead.prev_kvs;
     }
 
     /// Lets go of the held chunk, and returns it if it [covers](HistoryChunk::covers) `revision`.
@@ -256,6 +288,8 @@ impl HeldHistory {
     pub(super) fn release(&mut self) {
         self.readers = 1;
         self.chunk = None;
+        self.read_ahead_window.end_fill(self.read_ahead.len());
+        self.read_ahead = HashMap::new();
         self.excerpt = None;
         self.prev_kvs = HashMap::new();
     }

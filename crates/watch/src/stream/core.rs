@@ -109,7 +109,7 @@ impl Core {
             output: ResponseOutput::default(),
             tip,
             skipped_to: hub.skipped_to(),
-            usage: StreamUsage::default(),
+            usage: StreamUsage::new(hub),
         }
     }
 
@@ -167,7 +167,11 @@ impl Core {
             .ok_or("mvcc: duplicate watch ID provided on the WatchStream")?;
 
         let span = Span::of(&range);
-        if !self.usage.reserve_range(&self.hub, span.long_bytes()) {
+        if !self.usage.reserve_watcher(&span) {
+            tracing::warn!(
+                stream = self.options.label.as_deref(),
+                "refusing a watcher, since there are too many: let the client cancel some, or raise the memory limit"
+            );
             return Err(EtcdError::RequestTooManyRequests.text().into());
         }
 
@@ -289,13 +293,12 @@ impl Core {
         };
         let Some(watcher) = removed else { return false };
 
-        self.usage
-            .release_range(&self.hub, watcher.span.long_bytes());
+        self.usage.release_watcher(&watcher.span);
         true
     }
 
     /// Removes a local watcher from the indexes and the hub's filter. Its key may stay in queues, which skip removed
-    /// watchers, and its range stays reserved. Returns `None` if it was already removed.
+    /// watchers, and its memory stays reserved. Returns `None` if it was already removed.
     fn detach(&mut self, shared: &SharedStream, key: WatcherKey) -> Option<Watcher> {
         let (watcher, was_last_of_range) = self.watchers.remove(key)?;
         if was_last_of_range && self.hub.filter.remove(shared.id, &watcher.span).is_err() {
@@ -607,6 +610,7 @@ impl Core {
                 Ok(None) => self.held_history.exhausted_at = Some(self.tip),
                 Err(failure) => self.read_failed(shared, watcher, failure),
             },
+            ReadResult::ReadAhead(found) => self.held_history.hold_read_ahead(*found),
             ReadResult::Survey { watcher, result } => match result {
                 Ok(survey) => self.survey_done(watcher, survey),
                 Err(failure) => self.read_failed(shared, watcher, failure),

@@ -356,7 +356,7 @@ impl WatchStream {
     }
 
     /// Returns approximately the lowest revision that any watcher still needs. Returns `None` while a watcher replays
-    /// changes from before its creation. Visits each unsynced watcher.
+    /// changes from before its creation. Of many unsynced watchers, only those count that have waited longest.
     pub fn live_cursor(&self) -> Option<Revision> {
         self.shared.core.lock().live_cursor(&self.shared)
     }

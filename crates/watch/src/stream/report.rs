@@ -13,6 +13,10 @@ use crate::catch_up::CatchUpPhase;
 use crate::engine::Gauges;
 use crate::watcher::{SyncState, Watcher};
 
+/// Number of unsynced watchers that [`Core::live_cursor`] looks at. A busy stream calls it all the time, so visiting
+/// all of them would leave no time for their events.
+const MAX_CURSORS: usize = 256;
+
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatcherState {
@@ -239,7 +243,7 @@ impl Core {
     /// See [`WatchStream::live_cursor`](super::WatchStream::live_cursor).
     pub(super) fn live_cursor(&self, shared: &SharedStream) -> Option<Revision> {
         let mut lowest = self.synced_live_cursor(shared);
-        for key in self.unsynced.keys() {
+        for key in self.unsynced.longest_waiting().take(MAX_CURSORS) {
             let Some(watcher) = self.watchers.get(key) else {
                 continue;
             };

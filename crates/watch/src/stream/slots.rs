@@ -71,6 +71,12 @@ impl Slots {
     }
 
     /// Returns a watcher that must still exist. Reports a violated invariant otherwise.
+    pub(super) fn existing(&self, key: WatcherKey) -> Result<&Watcher, InternalError> {
+        self.get(key)
+            .ok_or_else(|| report_gone(&self.integrity, key))
+    }
+
+    /// Like [`Slots::existing`], but returns a mutable reference.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
         match slot_mut(&mut self.blocks, key.slot) {
             Some(WatcherSlot {
@@ -78,9 +84,7 @@ impl Slots {
                 generation,
                 ..
             }) if *generation == key.generation => Ok(watcher),
-            _ => Err(self
-                .integrity
-                .violated(format_args!("{key:?} is in use, but its watcher is gone"))),
+            _ => Err(report_gone(&self.integrity, key)),
         }
     }
 
@@ -224,6 +228,11 @@ fn slot_mut(blocks: &mut [Vec<WatcherSlot>], slot: u32) -> Option<&mut WatcherSl
     blocks
         .get_mut(slot as usize / SLOTS_PER_BLOCK)?
         .get_mut(slot as usize % SLOTS_PER_BLOCK)
+}
+
+#[cold]
+fn report_gone(integrity: &Integrity, key: WatcherKey) -> InternalError {
+    integrity.violated(format_args!("{key:?} is in use, but its watcher is gone"))
 }
 
 #[cold]

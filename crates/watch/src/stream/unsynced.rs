@@ -18,7 +18,7 @@ use super::watchers::Watchers;
 use crate::catch_up::{CatchUpPhase, ReadStrategy};
 use crate::history::chunk::HistoryChunk;
 use crate::integrity::InternalError;
-use crate::watcher::WatcherKey;
+use crate::watcher::{Watcher, WatcherKey};
 
 #[derive(Default)]
 pub(super) struct Unsynced {
@@ -108,6 +108,12 @@ impl Unsynced {
 
     pub(super) fn keys(&self) -> impl Iterator<Item = WatcherKey> {
         self.states.keys().copied()
+    }
+
+    /// Iterates over the watchers, beginning with those that have waited longest for a turn. Includes some that are gone.
+    pub(super) fn longest_waiting(&self) -> impl Iterator<Item = WatcherKey> {
+        let parked = self.parked.iter().flat_map(|parked| &parked.keys);
+        parked.chain(&self.queue).copied()
     }
 
     /// Returns the commit time of the first change that a watcher has not read yet, if known.
@@ -232,6 +238,16 @@ impl Unsynced {
         } else {
             Ok(Turn::Nobody)
         }
+    }
+
+    /// Iterates over the watchers in the order of their turns, until one has been cancelled.
+    pub(super) fn queued<'a>(
+        &self,
+        watchers: &'a Watchers,
+    ) -> impl Iterator<Item = (WatcherKey, &'a Watcher)> {
+        self.queue
+            .iter()
+            .map_while(|key| Some((*key, watchers.get(*key)?)))
     }
 
     /// Returns a watcher to the front of the queue, because its events have to be read first.

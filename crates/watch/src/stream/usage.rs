@@ -3,24 +3,34 @@
 use std::sync::atomic::Ordering;
 
 use prost::Message as _;
+use stentor_conventions::allowance::Share;
+use stentor_conventions::memory::WATCHER_BYTES;
 use stentor_proto::mvccpb::Event;
 
+use crate::collections::span::Span;
 use crate::engine::{Hub, SentEvents};
 use crate::watcher::Watcher;
 
-/// Contribution of a stream to its hub's counters. [`StreamUsage::close`] subtracts everything that ends with the stream.
-#[derive(Default)]
+/// Contribution of a stream to its hub's counters. Call [`StreamUsage::close`] when the stream ends.
 pub(super) struct StreamUsage {
     pub(super) sent: SentEvents,
     /// The part of `sent` that the hub's totals include.
     reported: SentEvents,
     /// True if the stream is counted in `Hub::readers`.
     is_reader: bool,
-    /// Total size of its watchers' long ranges.
-    long_range_bytes: usize,
+    watcher_memory: Share,
 }
 
 impl StreamUsage {
+    pub(super) fn new(hub: &Hub) -> StreamUsage {
+        StreamUsage {
+            sent: SentEvents::default(),
+            reported: SentEvents::default(),
+            is_reader: false,
+            watcher_memory: hub.watcher_memory.share(),
+        }
+    }
+
     /// Counts events for the stream and for their watcher. Returns their size in bytes.
     pub(super) fn count_sent(&mut self, watcher: &mut Watcher, events: &[Event]) -> u64 {
         let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
@@ -56,23 +66,22 @@ impl StreamUsage {
         self.reported = self.sent;
     }
 
-    /// Counts a long range against the hub's limit. Returns false if it would be exceeded.
-    pub(super) fn reserve_range(&mut self, hub: &Hub, bytes: usize) -> bool {
-        let is_reserved = hub.reserve_range(bytes);
-        if is_reserved {
-            self.long_range_bytes += bytes;
-        }
-        is_reserved
+    /// Counts a watcher of `span` against the hub's limit. Returns false if there is no room.
+    pub(super) fn reserve_watcher(&mut self, span: &Span) -> bool {
+        self.watcher_memory.try_take(watcher_bytes(span))
     }
 
-    /// Reverts [`StreamUsage::reserve_range`].
-    pub(super) fn release_range(&mut self, hub: &Hub, bytes: usize) {
-        self.long_range_bytes -= bytes;
-        hub.release_ranges(bytes);
+    /// Reverts [`StreamUsage::reserve_watcher`].
+    pub(super) fn release_watcher(&mut self, span: &Span) {
+        self.watcher_memory.give_back(watcher_bytes(span));
     }
 
     pub(super) fn close(&mut self, hub: &Hub) {
-        self.release_range(hub, self.long_range_bytes);
         self.report(hub, 0);
     }
+}
+
+/// Returns the memory of a watcher. Both the stream and the hub's filter may have a copy of its range.
+fn watcher_bytes(span: &Span) -> usize {
+    WATCHER_BYTES + 2 * span.size_bytes()
 }

@@ -86,6 +86,11 @@ impl Watchers {
     }
 
     /// Returns a watcher that must still exist. Reports a violated invariant otherwise.
+    pub(super) fn existing(&self, key: WatcherKey) -> Result<&Watcher, InternalError> {
+        self.slots.existing(key)
+    }
+
+    /// Like [`Watchers::existing`], but returns a mutable reference.
     pub(super) fn existing_mut(&mut self, key: WatcherKey) -> Result<&mut Watcher, InternalError> {
         self.slots.existing_mut(key)
     }

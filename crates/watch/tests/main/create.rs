@@ -109,14 +109,36 @@ fn empty_ranges_are_refused() {
 
 fn long(byte: u8) -> WatchCreateRequest {
     WatchCreateRequest {
-        key: vec![byte; 16 << 20].into(),
+        key: vec![byte; 10_000].into(),
         ..WatchCreateRequest::default()
     }
 }
 
+/// Returns a run whose first stream has room for four watchers of [`long`] keys, and a few short ones.
+fn run_with_little_memory() -> Run {
+    let options = HubOptions {
+        watcher_bytes: 170_000,
+        ..HubOptions::default()
+    };
+    begin(Run::new(options, StreamOptions::default()))
+}
+
 #[test]
-fn long_ranges_have_a_limit_together() {
-    let mut run = run();
+fn a_stream_with_too_many_watchers_leaves_room_for_others() {
+    let mut run = run_with_little_memory();
+    let accepted = (0..1_000)
+        .take_while(|_| !ask(&mut run, key("k")).canceled)
+        .count();
+    assert!((400..450).contains(&accepted), "{accepted}");
+
+    let other = run.client();
+    run.clients[other].stream.create(key("k"));
+    assert!(!run.response(other).unwrap().canceled);
+}
+
+#[test]
+fn long_ranges_count_towards_the_limit_of_watchers() {
+    let mut run = run_with_little_memory();
     for n in 0..4 {
         assert_created(&ask(&mut run, long(n)), n.into(), 4);
     }

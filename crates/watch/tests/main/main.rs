@@ -10,6 +10,7 @@ mod requests;
 mod run;
 
 // Random operations.
+mod many_watchers;
 mod random;
 
 // Tests by example.

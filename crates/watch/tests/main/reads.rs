@@ -707,3 +707,38 @@ fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
         assert!(read.abs_diff(passes * KEYS) < KEYS / 3, "{read}");
     }
 }
+
+/// A read of a single pair takes several times as long for each pair.
+#[test]
+fn the_previous_pairs_of_a_delete_larger_than_memory_are_read_many_at_a_time() {
+    const KEYS: usize = 5_000;
+    let store = open(&Disk::new());
+    let puts: Vec<_> = (0..KEYS)
+        .map(|n| Write::Put(format!("k{n:04}"), "v".to_owned()))
+        .collect();
+    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    store
+        .txn(txn_of(&[Write::Delete("k".into(), "l".into())]))
+        .unwrap();
+
+    let tip = StoreRevisions {
+        revision: store.view().revision(),
+        compacted: None,
+    };
+    let options = HubOptions {
+        cache_bytes: 50_000,
+        chunk_bytes: 20_000,
+        ..HubOptions::default()
+    };
+    let history = Arc::new(Counted::new(store, &Arc::default()));
+    let hub = Hub::with_history(history.clone(), tip, options);
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest {
+        prev_kv: true,
+        ..from(tip.revision.get(), range("k", "l"))
+    });
+
+    assert_eq!(take_all(&mut stream, 16 << 10), KEYS);
+    let reads = history.pairs.lock().unwrap().len();
+    assert!(reads < KEYS / 10, "{reads} reads");
+}

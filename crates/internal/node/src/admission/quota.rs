@@ -26,6 +26,8 @@ pub enum Growth<'a> {
     Txn(&'a TxnRequest),
     /// A new lease.
     Lease,
+    /// A change that adds this many bytes to users and roles.
+    Accounts(u64),
 }
 
 impl Growth<'_> {
@@ -38,15 +40,16 @@ impl Growth<'_> {
                 cost => Some(cost),
             },
             Growth::Lease => Some(LEASE_BYTES),
+            Growth::Accounts(bytes) => (bytes > 0).then_some(bytes),
         }
     }
 
-    /// Returns whether all puts of this write satisfy `predicate`. Always false for a lease.
+    /// Returns whether all puts of this write satisfy `predicate`. Always false for leases and accounts.
     pub(crate) fn all_puts(self, predicate: &dyn Fn(&PutRequest) -> bool) -> bool {
         match self {
             Growth::Put(put) => predicate(put),
             Growth::Txn(txn) => !any_put(txn, &|put| !predicate(put)),
-            Growth::Lease => false,
+            Growth::Lease | Growth::Accounts(_) => false,
         }
     }
 }

@@ -6,6 +6,7 @@
 //! Logins of a user at the same time share one token and one entry. Otherwise, the reconnects of thousands of clients
 //! would fill the log and delay writes.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +32,9 @@ const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWX
 
 /// Number of tokens below which expired ones are not removed.
 const MIN_SWEEP: usize = 1_000;
+
+/// Maximum number of tokens. Beyond it, the half that was unused for longest expires early, and its clients log in again.
+const MAX_TOKENS: usize = 500_000;
 
 /// Maximum number of users for which simultaneous logins are shared.
 const MAX_SHARED: usize = 1_000;
@@ -62,6 +66,18 @@ struct TokenTable {
     by_letters: HashMap<String, Token>,
     /// Number of tokens at which expired ones are removed.
     sweep_at: usize,
+}
+
+impl TokenTable {
+    /// Removes all but the `count` tokens that were used last. There must be more than that.
+    fn keep_recently_used(&mut self, count: usize) {
+        let mut all: Vec<_> = self.by_letters.drain().collect();
+        all.select_nth_unstable_by_key(count, |(_, token)| {
+            Reverse(token.last_used_ms.load(Ordering::Relaxed))
+        });
+        self.by_letters.extend(all.into_iter().take(count));
+        self.sweep_at = 2 * count;
+    }
 }
 
 #[derive(Debug)]
@@ -122,6 +138,9 @@ impl SimpleTokens {
                 .by_letters
                 .retain(|_, token| self.is_live(token, now_ms));
             tokens.sweep_at = MIN_SWEEP.max(2 * tokens.by_letters.len());
+        }
+        if tokens.by_letters.len() > MAX_TOKENS {
+            tokens.keep_recently_used(MAX_TOKENS / 2);
         }
     }
 
@@ -204,6 +223,20 @@ mod tests {
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert!(tokens.tokens.read().by_letters.len() <= MIN_SWEEP + 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn beyond_the_limit_the_tokens_that_were_unused_for_longest_expire() {
+        let tokens = SimpleTokens::new(Duration::from_secs(300));
+        for n in 0..MAX_TOKENS {
+            tokens.insert(&login(&n.to_string()));
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(tokens.get("7-1").is_some());
+
+        tokens.insert(&login("new"));
+        assert_eq!(tokens.tokens.read().by_letters.len(), MAX_TOKENS / 2);
+        assert!(tokens.get("7-1").is_some() && tokens.get("new-1").is_some());
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::log_entry::LogEntryError;
 use stentor_raft::ReplicaError;
 use stentor_raft::log::{LogError, ReadError};
-use stentor_state::ApplyResponse;
+use stentor_state::{ApplyResponse, OverLimit};
 
 pub use self::damage::Damage;
 pub use self::journal::JournalError;
@@ -127,6 +127,9 @@ pub enum ProposeError {
         /// Version of the cluster.
         cluster: u32,
     },
+    /// The write would exceed a limit of users, roles or alarms.
+    #[error(transparent)]
+    OverLimit(#[from] OverLimit),
     /// The membership can't be changed by a request.
     #[error(
         "stentor: the members of a cluster on a journal are those that run: start or stop one instead"

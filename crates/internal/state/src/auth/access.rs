@@ -126,7 +126,6 @@ impl<'a> AccessCheck<'a> {
         start: &[u8],
         end: RangeEndRef<'_>,
     ) -> Result<(), EtcdError> {
-        work::add(work::KEY);
         if self.permissions.allow(access, start, end) {
             Ok(())
         } else {

@@ -105,6 +105,7 @@ impl Auth {
         // The next revision, which is stored in the changed users.
         let revision = self.revision + 1;
 
+        let before = self.clone();
         let changed = match change {
             Change::Enable(_) => self.enable()?,
             Change::Disable(_) => self.disable(),
@@ -123,8 +124,10 @@ impl Auth {
             Change::RoleRevokePermission(request) => self.revoke_permission(request, revision)?,
         };
 
-        if matches!(changed, AuthUpdate::Records { .. }) {
+        if let AuthUpdate::Records { users, roles } = &changed {
             self.revision = revision;
+            self.counted_bytes += self.bytes_of(users, roles);
+            self.counted_bytes -= before.bytes_of(users, roles);
         }
         Ok(changed)
     }
@@ -353,10 +356,10 @@ impl Auth {
     }
 
     fn role_mut(&mut self, name: &str) -> Result<&mut Role, EtcdError> {
-        self.roles
-            .get_mut(name)
-            .map(Arc::make_mut)
-            .ok_or(EtcdError::RoleNotFound)
+        let role = self.roles.get_mut(name).ok_or(EtcdError::RoleNotFound)?;
+        let role = Arc::make_mut(role);
+        role.keys = OnceLock::new();
+        Ok(role)
     }
 
     /// Changes all users with a role, and returns their names.
@@ -385,7 +388,11 @@ impl User {
 }
 
 /// Finds the permission for exactly this range.
-fn position_of_range(permissions: &[Permission], key: &Bytes, range_end: &Bytes) -> Option<usize> {
+pub(super) fn position_of_range(
+    permissions: &[Permission],
+    key: &Bytes,
+    range_end: &Bytes,
+) -> Option<usize> {
     permissions
         .iter()
         .position(|permission| permission.key == key && permission.range_end == range_end)

@@ -6,12 +6,14 @@
 //!
 //! - [`Auth`] has the users and roles. `change.rs` changes them.
 //! - `permissions.rs` combines the roles of a user into sets of keys.
+//! - `size.rs` counts the space that they take.
 //! - `access.rs` lists what a request accesses.
 
 mod access;
 mod caller;
 mod change;
 mod permissions;
+mod size;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -29,7 +31,7 @@ use crate::tables::{load_record, load_rows};
 pub use access::{AccessRequest, KeyAccess};
 pub use caller::{Caller, UserIdentity};
 pub(crate) use change::change;
-use permissions::Permissions;
+use permissions::{Permissions, RoleKeys};
 
 pub(crate) const STATE_KEY: &[u8] = b"auth/state";
 pub(crate) const USER_PREFIX: &[u8] = b"auth/user/";
@@ -50,6 +52,8 @@ pub struct Auth {
     /// Looked up several times for each request, and rarely listed.
     users: HashTrieMapSync<String, Arc<User>>,
     roles: RedBlackTreeMapSync<String, Arc<Role>>,
+    /// See [`Auth::counted_bytes`].
+    counted_bytes: u64,
 }
 
 impl Default for Auth {
@@ -62,6 +66,7 @@ impl Default for Auth {
             password_revision: 1,
             users: Default::default(),
             roles: Default::default(),
+            counted_bytes: 0,
         }
     }
 }
@@ -104,6 +109,15 @@ impl fmt::Debug for PasswordHash {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Role {
     permissions: Vec<Permission>,
+    /// The keys of these permissions, computed when they are first needed.
+    keys: OnceLock<Arc<RoleKeys>>,
+}
+
+impl Role {
+    fn keys(&self) -> Arc<RoleKeys> {
+        let compute = || Arc::new(RoleKeys::of(&self.permissions));
+        self.keys.get_or_init(compute).clone()
+    }
 }
 
 impl User {
@@ -271,7 +285,7 @@ impl Auth {
         }
 
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        Some(Permissions::of(roles.flat_map(|role| &role.permissions)))
+        Some(Permissions::of(roles.map(|role| role.keys())))
     }
 
     /// Returns all records for a snapshot.
@@ -321,6 +335,7 @@ impl Auth {
             access_revision: self.revision,
             permissions: OnceLock::new(),
         };
+        self.counted_bytes += loaded.counted_bytes(&name);
         self.users.insert_mut(name, Arc::new(loaded));
         Some(())
     }
@@ -328,8 +343,12 @@ impl Auth {
     /// Adds a stored role. Returns `None` if its name is invalid.
     fn insert_role(&mut self, role: authpb::Role) -> Option<()> {
         let name = String::from_utf8(role.name.into()).ok()?;
-        let permissions = role.key_permission;
-        self.roles.insert_mut(name, Arc::new(Role { permissions }));
+        let loaded = Role {
+            permissions: role.key_permission,
+            keys: OnceLock::new(),
+        };
+        self.counted_bytes += loaded.counted_bytes(&name);
+        self.roles.insert_mut(name, Arc::new(loaded));
         Some(())
     }
 

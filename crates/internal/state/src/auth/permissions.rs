@@ -1,27 +1,45 @@
 //! The keys that a user may read and write.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use stentor_mvcc::internal::work;
 use stentor_proto::RangeEnd;
 use stentor_proto::authpb::{Permission, permission::Type};
 
 use super::{KeyAccess, range_of};
 
-/// Combined permissions of a user's roles.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Permissions {
+/// Maximum number of intervals in a role that is copied for each of its users. The copies of a user's small roles are
+/// merged, so that a check needs one search however many there are.
+const MAX_COPIED_INTERVALS: usize = 8;
+
+/// The keys that one role may read and write.
+#[derive(Debug)]
+pub(super) struct RoleKeys {
     read: PermittedKeys,
     write: PermittedKeys,
 }
 
-impl Permissions {
-    pub(super) fn of<'a>(granted: impl Iterator<Item = &'a Permission> + Clone) -> Permissions {
-        let readable = granted
-            .clone()
-            .filter(|permission| grants(permission, Type::Read));
-        let writable = granted.filter(|permission| grants(permission, Type::Write));
-        Permissions {
-            read: PermittedKeys::of(readable.map(Interval::of)),
-            write: PermittedKeys::of(writable.map(Interval::of)),
+impl RoleKeys {
+    pub(super) fn of(granted: &[Permission]) -> RoleKeys {
+        let keys_for = |access| {
+            let matching = granted.iter().filter(|granted| grants(granted, access));
+            PermittedKeys::of(matching.map(Interval::of))
+        };
+        RoleKeys {
+            read: keys_for(Type::Read),
+            write: keys_for(Type::Write),
+        }
+    }
+
+    fn merged(roles: &[Arc<RoleKeys>]) -> RoleKeys {
+        let keys_for = |access| {
+            let intervals = roles.iter().flat_map(|role| &role.keys(access).0);
+            PermittedKeys::of(intervals.cloned())
+        };
+        RoleKeys {
+            read: keys_for(KeyAccess::Read),
+            write: keys_for(KeyAccess::Write),
         }
     }
 
@@ -31,18 +49,51 @@ impl Permissions {
             KeyAccess::Write => &self.write,
         }
     }
+}
 
-    /// Returns whether the access is allowed for every key in the range.
-    pub(super) fn allow(&self, access: KeyAccess, start: &[u8], end: RangeEndRef<'_>) -> bool {
-        self.keys(access).cover(start, end)
+/// The keys of all roles of a user. Large roles are shared, or memory would grow with users times permissions.
+#[derive(Clone, Debug)]
+pub(super) struct Permissions(Vec<Arc<RoleKeys>>);
+
+impl Permissions {
+    pub(super) fn of(roles: impl Iterator<Item = Arc<RoleKeys>>) -> Permissions {
+        let (small, mut shared): (Vec<_>, Vec<_>) =
+            roles.partition(|role| role.read.0.len() + role.write.0.len() <= MAX_COPIED_INTERVALS);
+        if small.len() > 1 {
+            shared.push(Arc::new(RoleKeys::merged(&small)));
+        } else {
+            shared.extend(small);
+        }
+        Permissions(shared)
     }
 
-    /// Given a key for which the access is allowed, returns the next key for which it isn't, if any.
+    /// Returns whether the access is allowed for every key in the range. An empty range needs permission for its start.
+    pub(super) fn allow(&self, access: KeyAccess, start: &[u8], end: RangeEndRef<'_>) -> bool {
+        // The range may span intervals of several roles.
+        let mut unchecked = start;
+        while let Some(interval) = self.longest_from(access, unchecked) {
+            unchecked = match (interval.end.as_deref(), end) {
+                (None, _) | (_, RangeEndRef::Single) => return true,
+                (Some(limit), RangeEndRef::Before(end)) if end <= limit => return true,
+                (Some(limit), _) => limit,
+            };
+        }
+        false
+    }
+
+    /// Given a key for which the access is allowed, returns a key before which it stays allowed. `None` means that it
+    /// is allowed for all further keys.
     pub(super) fn allowed_until(&self, access: KeyAccess, key: &[u8]) -> Option<&[u8]> {
-        self.keys(access)
-            .last_interval_at_or_before(key)?
-            .end
-            .as_deref()
+        self.longest_from(access, key)?.end.as_deref()
+    }
+
+    /// Among the intervals that contain a key, returns the one that ends last.
+    fn longest_from(&self, access: KeyAccess, key: &[u8]) -> Option<&Interval> {
+        work::add(work::KEY * self.0.len() as u64);
+        self.0
+            .iter()
+            .filter_map(|role| role.keys(access).containing(key))
+            .max_by_key(|interval| (interval.end.is_none(), &interval.end))
     }
 }
 
@@ -74,8 +125,8 @@ impl<'a> RangeEndRef<'a> {
 }
 
 /// A set of keys: intervals in ascending order, with gaps between them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct PermittedKeys(Vec<Interval>);
+#[derive(Debug)]
+struct PermittedKeys(Vec<Interval>);
 
 impl PermittedKeys {
     /// Combines overlapping and adjacent intervals, so that a request may span both.
@@ -93,29 +144,14 @@ impl PermittedKeys {
         PermittedKeys(merged)
     }
 
-    /// Returns the last interval that starts at or below a key.
-    fn last_interval_at_or_before(&self, key: &[u8]) -> Option<&Interval> {
+    /// Returns the interval that contains a key.
+    fn containing(&self, key: &[u8]) -> Option<&Interval> {
         let after = self
             .0
             .partition_point(|interval| &interval.start[..] <= key);
-        self.0[..after].last()
-    }
-
-    /// Returns whether the set contains every key in the range.
-    fn cover(&self, start: &[u8], end: RangeEndRef<'_>) -> bool {
-        let Some(interval) = self.last_interval_at_or_before(start) else {
-            return false;
-        };
-        let Some(limit) = interval.end.as_deref() else {
-            return true;
-        };
-
-        match end {
-            RangeEndRef::Single => start < limit,
-            // An empty range needs permission for its start.
-            RangeEndRef::Before(end) => start < limit && end <= limit,
-            RangeEndRef::Unbounded => false,
-        }
+        self.0[..after]
+            .last()
+            .filter(|interval| interval.end.as_deref().is_none_or(|end| key < end))
     }
 }
 
@@ -177,8 +213,15 @@ mod tests {
             permission(Type::Read, "f\0", "g"),
             permission(Type::Write, "x", "\0"),
         ];
-        let permissions = Permissions::of(granted.iter());
 
+        // As one role, as small roles that are merged, and as roles that are searched one by one.
+        let roles = |size| granted.chunks(size).map(RoleKeys::of).map(Arc::new);
+        check_combination(&Permissions::of(roles(granted.len())));
+        check_combination(&Permissions::of(roles(1)));
+        check_combination(&Permissions(roles(1).collect()));
+    }
+
+    fn check_combination(permissions: &Permissions) {
         let reads = |start: &str, end: &str| {
             permissions.allow(
                 KeyAccess::Read,

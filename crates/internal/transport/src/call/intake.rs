@@ -114,7 +114,7 @@ impl<'a> BodyWait<'a> {
 }
 
 /// Counts the current call as refused, and returns its status.
-fn refuse_call() -> Status {
+pub(crate) fn refuse_call() -> Status {
     Meter::current().add_refusal();
     too_many_requests()
 }

@@ -23,7 +23,7 @@ use crate::browsers::BrowserRules;
 use crate::budget::{Charge, Priority};
 use crate::call::ahead::read_ahead;
 use crate::call::executor::RequestExecutor;
-use crate::call::intake::Intake;
+use crate::call::intake::{Intake, refuse_call};
 use crate::call::interceptor::{Admitted, CallInfo, Interceptor, Interruption};
 use crate::call::local::LocalGrpc;
 use crate::call::messages::MessageAssembler;
@@ -432,7 +432,7 @@ where
 pub(crate) async fn serve_grpc<B>(
     client: Arc<ConnectedClient>,
     request: Request<B>,
-    open_request: OpenRequest,
+    mut open_request: OpenRequest,
     meter: Meter,
     origin: CallOrigin,
 ) -> Served
@@ -466,6 +466,9 @@ where
             // 3. Read the request. Don't await anything before this, since unread bytes in the HTTP/2 library would go
             // uncounted.
             intake.admit(0)?;
+            if class.pace != Pace::Whole && !open_request.try_count_as_stream() {
+                return Err(refuse_stream(client.id));
+            }
             let charge = open_request.account().for_request();
             let mut framed_request = Bytes::new();
             let body = if class.has_single_request() {
@@ -530,6 +533,14 @@ where
             .with_idle(idle)
             .with_meter(meter)
     }))
+}
+
+fn refuse_stream(client: ClientId) -> Status {
+    tracing::warn!(
+        client = %client.peer(),
+        "refusing a stream, since too many are open: let the client close some, or raise --memory-bytes"
+    );
+    refuse_call()
 }
 
 fn status_response((code, message): (Code, &'static str)) -> Response<Body> {

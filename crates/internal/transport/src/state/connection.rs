@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
+use stentor_conventions::allowance::Share;
 use tokio::sync::Notify;
 
 use super::unread::UnreadFrames;
@@ -24,10 +25,12 @@ pub(crate) struct ConnectionState {
     /// Notified when there is no memory for what the waiting uploads have sent.
     pub(crate) refuse_uploads: Notify,
     pub(crate) account: MemoryAccount,
+    /// One for each open streaming call.
+    streams: Share,
 }
 
 impl ConnectionState {
-    pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
+    pub(crate) fn new(account: MemoryAccount, streams: Share) -> ConnectionState {
         ConnectionState {
             established: AtomicBool::new(false),
             used: AtomicBool::new(false),
@@ -39,6 +42,7 @@ impl ConnectionState {
             unread: UnreadFrames::default(),
             refuse_uploads: Notify::new(),
             account,
+            streams,
         }
     }
 
@@ -104,22 +108,38 @@ impl Drop for StalledRequest<'_> {
 
 /// Counts a request as open until it is dropped.
 #[derive(Debug)]
-pub(crate) struct OpenRequest(Arc<ConnectionState>);
+pub(crate) struct OpenRequest {
+    connection: Arc<ConnectionState>,
+    is_stream: bool,
+}
 
 impl OpenRequest {
     pub(crate) fn new(state: &Arc<ConnectionState>) -> Self {
         state.used.store(true, Relaxed);
         state.open.fetch_add(1, Relaxed);
-        OpenRequest(Arc::clone(state))
+        OpenRequest {
+            connection: Arc::clone(state),
+            is_stream: false,
+        }
     }
 
     pub(crate) fn account(&self) -> &MemoryAccount {
-        &self.0.account
+        &self.connection.account
+    }
+
+    /// Counts the request against the limit of streams, since no budget covers an idle one. Returns false if there is
+    /// no room.
+    pub(crate) fn try_count_as_stream(&mut self) -> bool {
+        self.is_stream = self.connection.streams.try_take(1);
+        self.is_stream
     }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Relaxed);
+        self.connection.open.fetch_sub(1, Relaxed);
+        if self.is_stream {
+            self.connection.streams.give_back(1);
+        }
     }
 }

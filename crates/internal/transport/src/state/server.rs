@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use stentor_conventions::allowance::Allowance;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,6 +19,7 @@ use crate::settings::TransportSettings;
 pub(crate) struct ServerState {
     pub(crate) settings: TransportSettings,
     pub(crate) budget: Arc<Budget>,
+    pub(crate) streams: Allowance,
     wide_windows: Arc<Semaphore>,
     pub(crate) metrics: Arc<TransportMetrics>,
     /// Number of connections that all listeners have accepted.
@@ -38,6 +40,7 @@ impl ServerState {
         ServerState {
             settings,
             budget: Budget::new(settings.buffers, metrics.budget.clone()),
+            streams: Allowance::new(settings.max_streams),
             wide_windows: Arc::new(Semaphore::new(settings.max_wide_windows())),
             metrics,
             accepted: AtomicU64::new(0),

@@ -245,6 +245,43 @@ async fn streams_are_limited_as_configured() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_connection_with_too_many_streams_leaves_room_for_others() {
+    let endless = || Body::from_stream(futures::stream::pending::<Result<Bytes, h2::Error>>());
+    let harness = Harness::with(
+        app(move |_| async move { Response::new(endless()) }),
+        TransportSettings {
+            max_streams: 6,
+            ..SETTINGS
+        },
+    );
+    // Returns the call, unless it is refused.
+    let watch = async |send: &mut SendRequest<Bytes>| {
+        let (response, request) = send.send_request(grpc(WATCH), false).unwrap();
+        let response = response.await.unwrap();
+        match response.headers().get("grpc-status") {
+            None => Some((request, response)),
+            Some(code) if code == "8" => None,
+            Some(code) => panic!("status {code:?}"),
+        }
+    };
+
+    let (mut greedy, _connection) = harness.h2().await;
+    let mut open = Vec::new();
+    for _ in 0..5 {
+        open.extend(watch(&mut greedy).await);
+    }
+    assert_eq!(open.len(), 3);
+
+    let (mut other, _connection) = harness.h2().await;
+    assert!(watch(&mut other).await.is_some());
+
+    // The paused clock advances only when the server has handled the resets.
+    open.clear();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(watch(&mut greedy).await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn too_many_pings_close_the_connection() {
     let harness = Harness::new(app(|_| async { unary_ok() }));
     let (send, mut connection) = h2::client::handshake(harness.pipe()).await.unwrap();

@@ -34,6 +34,7 @@ use crate::*;
 /// etcd's default settings.
 const SETTINGS: TransportSettings = TransportSettings {
     max_concurrent_streams: None,
+    max_streams: usize::MAX,
     keepalive: Keepalive {
         min_time: Duration::from_secs(5),
         interval: Some(Duration::from_secs(7200)),

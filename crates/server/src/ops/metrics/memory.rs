@@ -3,17 +3,15 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use stentor_conventions::memory::{STREAM_BYTES, WATCHER_BYTES};
 use stentor_node::Node;
 use stentor_transport::metrics::Register as _;
 use stentor_watch::engine::Gauges;
 
 use super::{MemberMetrics, process};
 
-/// Estimated memory in bytes of a connection, a stream and a watcher, which no budget tracks. Measured by the
-/// benchmarks `idle-connections`, `idle-streams` and `idle-keys`.
+/// Memory of a connection, which no budget tracks. Measured by the benchmark `idle-connections`.
 const CONNECTION_BYTES: u64 = 31_000;
-const STREAM_BYTES: u64 = 6_000;
-const WATCHER_BYTES: u64 = 200;
 
 #[derive(Debug)]
 pub(super) struct MemoryMetrics(Family<[(&'static str, &'static str); 1], Gauge>);
@@ -43,7 +41,8 @@ impl MemberMetrics {
     pub(crate) fn measure_memory(&self, node: &Node, watch: &Gauges) {
         let engine_bytes = node.store().sizes().map_or(0, |sizes| sizes.memory);
         let connection_bytes = self.transport.connections() * CONNECTION_BYTES;
-        let watcher_bytes = watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES;
+        let watcher_bytes =
+            watch.streams * STREAM_BYTES as u64 + watch.watchers() * WATCHER_BYTES as u64;
         let parts = [
             ("index", self.memory.part("index").get() as u64),
             ("cache", node.store().cache_bytes()),

@@ -299,17 +299,17 @@ impl Core {
                 )
         });
 
-        // With more watchers than revisions, as after a large delete, one scan is better than a lookup for each.
-        let revision_count = to.next().get() - from.get();
-        let strategy = if concerned.len() as i64 > revision_count {
-            ReadStrategy::ScanTo(to)
-        } else {
-            ReadStrategy::Undecided
-        };
+        for key in &concerned {
+            self.fall_behind(*key, from, since_unix_ms)?;
+        }
 
-        for key in concerned {
-            self.fall_behind(key, from, since_unix_ms)?;
-            self.unsynced.set_strategy(key, strategy);
+        // With more watchers than revisions, as after a large delete, let the first one scan. The others then find their
+        // events in the cache, even after a compaction. If all scanned, each would visit every chunk.
+        let revision_count = to.next().get() - from.get();
+        if let Some(first) = concerned.first()
+            && concerned.len() as i64 > revision_count
+        {
+            self.unsynced.set_strategy(*first, ReadStrategy::ScanTo(to));
         }
         Ok(())
     }
@@ -409,7 +409,7 @@ impl Core {
         tip: Revision,
     ) -> Result<SelectedEvents, Stop> {
         self.held_history.origin = origin;
-        let watcher = &*self.watchers.existing_mut(key)?;
+        let watcher = self.watchers.existing(key)?;
         let from = watcher.from();
 
         let unsynced_count = self.unsynced.len();
@@ -423,7 +423,11 @@ impl Core {
             unsynced_count,
         ) {
             Ok(chunk) => chunk,
-            Err(read) => {
+            Err(missed) => {
+                let queued = self.unsynced.queued(&self.watchers);
+                let read = self
+                    .held_history
+                    .read_changes((key, watcher), missed, queued);
                 self.unsynced.retry_turn(key);
                 return Err(Stop::Read(read));
             }

@@ -1,5 +1,6 @@
 //! Users, roles and permissions. The property test is in `random.rs`.
 
+mod limits;
 mod random;
 
 use stentor_mvcc::engine::memory::Disk;

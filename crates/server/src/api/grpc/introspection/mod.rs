@@ -321,6 +321,7 @@ impl Introspection for IntrospectionService {
             used_bytes: measured.used_bytes,
             quota_bytes: self.writes.quota_bytes(),
             lease_bytes: measured.lease_bytes,
+            account_bytes: measured.account_bytes,
             coverage: Some(coverage),
             ..top::response(&request, measured.breakdown, are_members_missing)
         }))
