@@ -90,7 +90,7 @@ async fn allocated_memory_stays_within_what_is_charged() {
             assert_within_charges(&three[leader], charged_before, &work);
         }
 
-        three.restart(absent).await.unwrap();
+        three[absent].restart().unwrap();
         three.converge().await.unwrap();
         assert_eq!(
             three[absent].logged(super::RECEIVED),
