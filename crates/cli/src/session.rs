@@ -5,12 +5,12 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
 use stentor_client::raw::settings::{
     ConnectionSettings, Login, SettingSources, SettingsError, TlsSettings,
 };
 use stentor_client::raw::{self, Client, Error, Unary};
+use stentor_client::{ClientBuilder, ErrorKind};
 use stentor_conventions::parse_size;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, StatusRequest};
 use tokio::time::Instant;
@@ -527,6 +527,11 @@ impl ReportedFailures {
                 } else {
                     format!("{endpoint}: {reason}")
                 };
+                reported.insert(line.clone()).then_some(line)
+            }
+            // The endpoint works, but has no room for the stream.
+            ClientEvent::WatchInterrupted { reason, .. } if reason.kind() == ErrorKind::Busy => {
+                let line = format!("the watch was refused: {reason:#}");
                 reported.insert(line.clone()).then_some(line)
             }
             ClientEvent::WatchResumed { .. } => {

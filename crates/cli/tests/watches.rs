@@ -1,5 +1,8 @@
 //! Tests of watches. They never end, so each test reads until an expected last event.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
 use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::{Run, Running, Server};
 
@@ -247,4 +250,17 @@ fn sigterm_ends_the_first_process_of_a_container() {
     kill.args(["-c", "kill $(cat /proc/$0/task/$0/children)"]);
     assert!(kill.arg(watch.id().to_string()).status().unwrap().success());
     assert_eq!(watch.end().code, 143);
+}
+
+#[test]
+fn a_watch_says_that_the_member_has_no_room_for_its_stream() {
+    let server = crate::harness::stentor(&["--memory-bytes=10000"]);
+    let mut command = Tool::ours().command(&server.address(), &["watch", "k"]);
+    let mut watch = command.stderr(Stdio::piped()).spawn().unwrap();
+
+    let mut lines = BufReader::new(watch.stderr.take().unwrap()).lines();
+    let first = lines.next().unwrap().unwrap();
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert!(first.contains("too many requests"), "{first}");
 }

@@ -410,7 +410,10 @@ impl Node {
             ),
             (
                 "space-alarm",
-                compactor.clone().lift_space_alarm(lessor.clone()).boxed(),
+                compactor
+                    .clone()
+                    .lift_space_alarm(lessor.clone(), self.accounts.permission_changes())
+                    .boxed(),
             ),
             (
                 "leadership",

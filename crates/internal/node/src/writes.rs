@@ -222,10 +222,16 @@ impl Writes {
     ) -> Result<WritePermit, ProposeError> {
         // A write that would be refused, for example because the disk is full, must not time out here instead.
         self.proposer.check(entry)?;
-        Ok(self
+        let permit = self
             .applier
             .enter(&self.local.store, limit, entry, work)
-            .await?)
+            .await?;
+
+        // The writes that were ahead of this one may have reached a limit.
+        if let Some(op) = &entry.op {
+            self.local.view().check_limits(op)?;
+        }
+        Ok(permit)
     }
 
     /// Applies changes of a relay's source. Returns the revision of the store. Repeating a call has no effect,

@@ -1,7 +1,8 @@
 //! Limits of the tables that every member keeps in memory: users, roles and alarms.
 //!
 //! They are checked before a write is proposed, and never when it is applied. So a committed entry always applies, and
-//! a store that exceeds a limit opens, and can shrink. Writes that are in flight together may exceed a limit a little.
+//! a store that exceeds a limit opens, and can shrink. Concurrent writes may exceed a limit by what the applier's
+//! gate admits at once.
 
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::AuthChange;

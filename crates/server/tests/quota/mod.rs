@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
+use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, AuthRoleAddRequest, AuthRoleDeleteRequest,
-    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest,
+    AuthRoleGrantPermissionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    RequestOp, TxnRequest,
 };
 use stentor_state::LEASE_BYTES;
 
@@ -444,6 +446,41 @@ async fn roles_count_towards_the_quota_and_can_be_deleted_when_it_is_full() {
     let delete = AuthRoleDeleteRequest { role: name(0) };
     auth.role_delete(delete).await.unwrap();
     auth.role_add(add(fitted)).await.unwrap();
+
+    assert_eq!(alarms(&server).await.len(), 1);
+    for n in 1..=fitted {
+        let delete = AuthRoleDeleteRequest { role: name(n) };
+        auth.role_delete(delete).await.unwrap();
+    }
+    until(|| server.node.view().all_alarms().next().is_none()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn grants_that_wait_are_checked_against_the_limit_again() {
+    let server = TestMember::start(&[]).await;
+    let mut auth = AuthClient::new(server.channel());
+    let name = "role".to_owned();
+    auth.role_add(AuthRoleAddRequest { name: name.clone() })
+        .await
+        .unwrap();
+
+    let grants = (0..40).map(|n| {
+        let (mut auth, name) = (auth.clone(), name.clone());
+        let perm = Some(Permission {
+            key: vec![n; 1 << 20].into(),
+            ..Permission::default()
+        });
+        async move {
+            auth.role_grant_permission(AuthRoleGrantPermissionRequest { name, perm })
+                .await
+        }
+    });
+    let granted = futures::future::join_all(grants)
+        .await
+        .into_iter()
+        .flatten()
+        .count();
+    assert!((7..16).contains(&granted), "{granted} MiB were granted");
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,7 +139,7 @@ impl Core {
             return;
         }
 
-        match self.admit(request) {
+        match self.admit(shared, request) {
             Ok((watcher, range)) => self.create_admitted(shared, watcher, &range),
             Err(reason) => self.output.reply(Reply::Refused {
                 revision: self.hub.revision(),
@@ -153,7 +153,11 @@ impl Core {
     ///
     /// # Errors
     /// Returns the reason for a refusal, in the words of etcd.
-    fn admit(&mut self, request: &WatchCreateRequest) -> Result<(Watcher, KeyInterval), String> {
+    fn admit(
+        &mut self,
+        shared: &SharedStream,
+        request: &WatchCreateRequest,
+    ) -> Result<(Watcher, KeyInterval), String> {
         let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
 
         let range = range_of(request);
@@ -169,8 +173,9 @@ impl Core {
         let span = Span::of(&range);
         if !self.usage.reserve_watcher(&span) {
             tracing::warn!(
-                stream = self.options.label.as_deref(),
-                "refusing a watcher, since there are too many: let the client cancel some, or raise the memory limit"
+                stream = shared.serial,
+                watchers = self.watchers.len(),
+                "refusing a watcher, since there are too many: let the client cancel some, or raise --memory-bytes"
             );
             return Err(EtcdError::RequestTooManyRequests.text().into());
         }

@@ -136,8 +136,12 @@ impl Compactor {
         }
     }
 
-    /// Disarms this member's NOSPACE alarm once compactions or revoked leases have freed enough space.
-    pub(crate) async fn lift_space_alarm(self: Arc<Self>, lessor: Arc<Lessor>) {
+    /// Disarms this member's NOSPACE alarm once compactions, revoked leases or deleted accounts have freed enough space.
+    pub(crate) async fn lift_space_alarm(
+        self: Arc<Self>,
+        lessor: Arc<Lessor>,
+        mut accounts: watch::Receiver<()>,
+    ) {
         let own_alarm = self.local.space_alarm();
         let mut compactions = self.reclaimed.subscribe();
         let mut leases = lessor.ended();
@@ -147,6 +151,7 @@ impl Compactor {
                 biased;
                 freed = compactions.changed() => freed,
                 freed = leases.changed() => freed,
+                freed = accounts.changed() => freed,
             };
 
             if freed.is_ok() && self.is_space_alarm_obsolete() {
