@@ -366,7 +366,10 @@ impl Incidents {
         let all_vote = state
             .settled_voters()
             .is_some_and(|voters| members.iter().all(|host| voters.contains(host)));
-        let is_rolling = self.random.one_in(2) && all_vote;
+        // Restored members take the cluster time from the old ones, which lacks the days that `expect_lineage` lets
+        // pass. It may then be earlier than the wrong clock of an abandoned fork.
+        let is_newest = state.lineages.newest().base == state.in_use;
+        let is_rolling = self.random.one_in(2) && all_vote && is_newest;
         state.reached.rolling_restores += u64::from(is_rolling);
         for host in &members {
             steps.extend([IncidentStep::Restore(*host), IncidentStep::Start(*host)]);
