@@ -30,7 +30,7 @@ impl Allowance {
     }
 }
 
-/// What one client has taken of an [`Allowance`]. Dropping it gives everything back.
+/// The part of an [`Allowance`] that one client holds. Dropping the share returns that part.
 #[derive(Debug, Default)]
 pub struct Share {
     allowance: Allowance,

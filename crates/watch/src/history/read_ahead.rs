@@ -26,7 +26,7 @@ const MAX_BYTES: usize = 24 << 10;
 /// Decides how many watchers share a read: about as many as the stream serves before its outbox is full.
 #[derive(Default)]
 pub(crate) struct ReadAheadWindow {
-    /// Number of watchers beside the one whose turn it is.
+    /// Number of further watchers that share the read of the current watcher.
     further: usize,
     /// True if a read was requested since the stream last released its history.
     has_read: bool,
@@ -48,7 +48,7 @@ impl ReadAheadWindow {
     }
 }
 
-/// An unsynced watcher whose turn comes soon.
+/// The range and the cursor of an unsynced watcher at the front of the queue.
 pub(crate) struct Upcoming {
     key: WatcherKey,
     span: Span,
@@ -67,7 +67,7 @@ impl Upcoming {
     }
 }
 
-/// All that some watchers have missed.
+/// The result of a shared read: a chunk for each watcher that fitted, and the previous pairs of their changes.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     pub(crate) chunks: HashMap<WatcherKey, Arc<HistoryChunk>>,

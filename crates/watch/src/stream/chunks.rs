@@ -92,7 +92,7 @@ impl HeldHistory {
         Ok(self.hold(chunk))
     }
 
-    /// Returns the read of what a watcher has missed. `queued` are the watchers whose turns come next.
+    /// Returns the read that fetches a watcher's missed changes. The next watchers, in `queued`, may share the read.
     pub(super) fn read_changes<'a>(
         &mut self,
         (key, watcher): (WatcherKey, &'a Watcher),

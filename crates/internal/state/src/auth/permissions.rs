@@ -87,7 +87,7 @@ impl Permissions {
         self.longest_from(access, key)?.end.as_deref()
     }
 
-    /// Among the intervals that contain a key, returns the one that ends last.
+    /// Returns the interval that contains `key` and ends last, so that a check of a range needs the fewest steps.
     fn longest_from(&self, access: KeyAccess, key: &[u8]) -> Option<&Interval> {
         work::add(work::KEY * self.0.len() as u64);
         self.0
@@ -214,7 +214,7 @@ mod tests {
             permission(Type::Write, "x", "\0"),
         ];
 
-        // As one role, as small roles that are merged, and as roles that are searched one by one.
+        // The result must be the same for one role, for merged roles, and for roles that are searched separately.
         let roles = |size| granted.chunks(size).map(RoleKeys::of).map(Arc::new);
         check_combination(&Permissions::of(roles(granted.len())));
         check_combination(&Permissions::of(roles(1)));

@@ -10,7 +10,7 @@ use super::{Auth, Role, User};
 /// memory.
 const ITEM_BYTES: u64 = 256;
 
-/// What a change adds to one user or role.
+/// The number of bytes that a change adds to one user or role.
 pub(crate) struct AccountGrowth {
     pub(crate) added_bytes: u64,
     /// Size of the user or role before the change.
@@ -23,7 +23,7 @@ impl Auth {
         self.counted_bytes
     }
 
-    /// Returns the size of those of the named users and roles that exist.
+    /// Returns the total size of these users and roles. A name that doesn't exist counts as 0.
     pub(super) fn bytes_of(&self, users: &[String], roles: &[String]) -> u64 {
         let users = users
             .iter()

@@ -25,7 +25,7 @@ pub(crate) struct ConnectionState {
     /// Notified when there is no memory for what the waiting uploads have sent.
     pub(crate) refuse_uploads: Notify,
     pub(crate) account: MemoryAccount,
-    /// One for each open streaming call.
+    /// The connection's share of the server's limit on streaming calls.
     streams: Share,
 }
 

@@ -242,7 +242,7 @@ impl Load {
         while backup.message().await.unwrap().is_some() {}
     }
 
-    /// Each grant writes the whole role again.
+    /// Adds many small permissions to a large role. The server writes the whole role again for each of them.
     async fn grow_role(&self, random: &mut StdRng) {
         let mut auth = AuthClient::new(self.channel.clone());
         let name = format!("role{}", random.random::<u64>());

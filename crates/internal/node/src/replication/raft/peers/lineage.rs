@@ -93,8 +93,8 @@ pub(super) fn forked_member(local: &LocalState, peer: u64, status: &Status) -> O
 /// The peers that refuse this member, and the [rivals] of its cluster. Only responses on outgoing connections count as
 /// refusals, since anybody can connect to this member.
 pub(super) struct Refusals {
-    /// A refusal lasts until the other member accepts this one, even if it becomes unreachable. That of a forked member
-    /// also ends when the log shows that it has returned.
+    /// A refusal lasts until the other member accepts this one, even if it becomes unreachable. The refusal of a forked
+    /// member also ends when the log shows that the member has rejoined.
     by_member: Mutex<BTreeMap<u64, LineageRefusal>>,
     /// Includes records that no longer apply.
     rivals: watch::Sender<Rivals>,
