@@ -4,6 +4,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <netdb.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -56,22 +57,42 @@ static int is_manifest(int fd) {
     return readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/MANIFEST-");
 }
 
-// As on Linux, only one sync fails, and the unwritten data can still be read. The request is replaced by a report of the
-// number of bytes that the disk has.
-static int sync_manifest(int fd, const char *request, const char *report) {
-    static _Atomic long synced_bytes;
+// A server in a test has fewer files open.
+#define MAX_DESCRIPTORS 1024
+
+// As on Linux, a failure is reported once to each descriptor that is open at the time, and the unwritten data can still be
+// read. The request is replaced by a report of the number of bytes that the disk has.
+static int has_sync_failed(int fd, const char *request, const char *report) {
+    static long synced_bytes;
+    static char is_unreported[MAX_DESCRIPTORS];
+
     int is_writer = (fcntl(fd, F_GETFL) & O_ACCMODE) != O_RDONLY;
     if (is_writer && rename(request, report) == 0) {
         FILE *file = fopen(report, "w");
-        fprintf(file, "%ld", (long)synced_bytes);
+        fprintf(file, "%ld", synced_bytes);
         fclose(file);
-        errno = EIO;
-        return -1;
+        for (int open = 0; open < MAX_DESCRIPTORS; open++) is_unreported[open] = is_manifest(open);
+    }
+
+    if (fd < MAX_DESCRIPTORS && is_unreported[fd]) {
+        is_unreported[fd] = 0;
+        return 1;
     }
 
     struct stat file;
     if (fstat(fd, &file) == 0) synced_bytes = file.st_size;
-    return REAL(fdatasync)(fd);
+    return 0;
+}
+
+static int sync_manifest(int fd, const char *request, const char *report) {
+    static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+    pthread_mutex_lock(&lock);
+    int has_failed = has_sync_failed(fd, request, report);
+    pthread_mutex_unlock(&lock);
+
+    if (!has_failed) return REAL(fdatasync)(fd);
+    errno = EIO;
+    return -1;
 }
 
 int fdatasync(int fd) {
