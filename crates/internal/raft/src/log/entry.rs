@@ -64,8 +64,8 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// Size in bytes of the cache for recent entries; 0 disables it. Default: 16 MiB.
     pub cached_bytes: u64,
-    /// Number of bytes by which a new segment is initially preallocated with zeros. Grows with the segment up to
-    /// sixteen times this size. Default: 256 KiB.
+    /// Number of bytes that are preallocated with zeros at a time. Appends wait meanwhile, so this should take about as
+    /// long as a sync. Default: 256 KiB.
     pub preallocation_bytes: u64,
     /// Keep the files of purged entries, so that [`ReadOnlyLog`](super::ReadOnlyLog) still finds them: the log grows
     /// without bound. Default false.

@@ -20,8 +20,6 @@ const RESERVED_BYTES: u64 = 256;
 const _: () =
     assert!(2 * (FRAME_HEADER + format::STAMP) + 7 * size_of::<u64>() <= RESERVED_BYTES as usize);
 
-/// Maximum factor by which the preallocation of a segment grows.
-const MAX_PREALLOCATION_GROWTH: u64 = 16;
 /// Maximum size in bytes of a frame buffer that is kept for reuse.
 const MAX_REUSED_FRAME: usize = 1 << 20;
 
@@ -159,7 +157,7 @@ impl Log {
     }
 
     /// Prepares files for later appends: preallocates space, or creates the next segment. Call this repeatedly while
-    /// there is nothing to append, until it returns false. Each call syncs, and takes some milliseconds.
+    /// there is nothing to append, until it returns false. Each call syncs, which appends have to wait for.
     ///
     /// # Errors
     /// [`LogError::Exhausted`], which can be ignored, since the log is unchanged. After any other error the log refuses
@@ -173,7 +171,7 @@ impl Log {
             return Ok(true);
         }
 
-        let step = self.preallocation_step();
+        let step = self.options.preallocation_bytes;
         let segment_bytes = self.options.segment_bytes;
         if self.needs_preallocation() {
             self.extend((self.current.bytes + step).min(segment_bytes))?;
@@ -202,7 +200,7 @@ impl Log {
     fn needs_preallocation(&self) -> bool {
         let free_bytes = self.current.bytes.saturating_sub(self.end);
         self.current.bytes < self.options.segment_bytes
-            && free_bytes < self.preallocation_step() / 2
+            && free_bytes < self.options.preallocation_bytes / 2
     }
 
     fn is_segment_half_full(&self) -> bool {
@@ -352,19 +350,12 @@ impl Log {
             return Ok(());
         }
         let preallocated =
-            (self.current.bytes + self.preallocation_step()).min(self.options.segment_bytes);
+            (self.current.bytes + self.options.preallocation_bytes).min(self.options.segment_bytes);
         match self.extend(preallocated.max(self.end + bytes)) {
             // The preallocation ran out of space, but got far enough for this frame.
             Err(LogError::Exhausted(_)) if self.end + bytes <= self.current.bytes => Ok(()),
             result => result,
         }
-    }
-
-    /// Number of bytes to preallocate. Grows with the segment.
-    fn preallocation_step(&self) -> u64 {
-        let initial = self.options.preallocation_bytes;
-        self.end
-            .clamp(initial, initial.saturating_mul(MAX_PREALLOCATION_GROWTH))
     }
 
     fn extend(&mut self, bytes: u64) -> Result<(), LogError> {
