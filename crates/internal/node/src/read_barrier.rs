@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
+use stentor_raft::Witness;
 use stentor_transport::timeline::{self, CallStep};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -35,6 +36,8 @@ pub(crate) enum BarrierScope {
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) scope: BarrierScope,
+    /// The member on whose behalf the read is made, if it can help to confirm the leader.
+    pub(crate) witness: Option<Witness>,
     passed: oneshot::Sender<()>,
 }
 
@@ -61,16 +64,21 @@ impl Barrier {
     /// # Errors
     /// Returns `Timeout` if there is no leader for too long, and `Stopped` if the member is stopping.
     pub(crate) async fn pass(&self) -> Result<(), EtcdError> {
-        self.pass_for(BarrierScope::All).await
+        self.pass_for(BarrierScope::All, None).await
     }
 
-    /// Like [`Barrier::pass`], but may return before writes outside `scope` are applied.
-    pub(crate) async fn pass_for(&self, scope: BarrierScope) -> Result<(), EtcdError> {
+    /// Like [`Barrier::pass`], but may return before writes outside `scope` are applied. With a `witness`, it covers
+    /// only the writes that were acknowledged before that member made its call.
+    pub(crate) async fn pass_for(
+        &self,
+        scope: BarrierScope,
+        witness: Option<Witness>,
+    ) -> Result<(), EtcdError> {
         if self.is_alone() {
             return Ok(());
         }
 
-        let passed = timeout(self.time_limit, self.wait(scope))
+        let passed = timeout(self.time_limit, self.wait(scope, witness))
             .await
             .unwrap_or(Err(EtcdError::Timeout));
 
@@ -91,15 +99,16 @@ impl Barrier {
         if self.is_alone() {
             return Ok(());
         }
-        self.wait(BarrierScope::All).await
+        self.wait(BarrierScope::All, None).await
     }
 
-    async fn wait(&self, scope: BarrierScope) -> Result<(), EtcdError> {
+    async fn wait(&self, scope: BarrierScope, witness: Option<Witness>) -> Result<(), EtcdError> {
         let _step = timeline::enter(CallStep::ReadBarrier);
 
         let (sender, passed) = oneshot::channel();
         let waiter = Waiter {
             scope,
+            witness,
             passed: sender,
         };
         self.queue
@@ -238,11 +247,13 @@ impl<R> Rounds<R> {
             return;
         };
         for read in round.reads {
-            self.confirmed
-                .entry(index_for(&read))
-                .or_default()
-                .push(read);
+            self.add_confirmed(index_for(&read), read);
         }
+    }
+
+    /// Adds a read that needs no round, and only waits until the entry at `index` is applied.
+    pub(crate) fn add_confirmed(&mut self, index: u64, read: R) {
+        self.confirmed.entry(index).or_default().push(read);
     }
 
     /// Counts a tick. If a round has no response after `timeout_ticks`, it is requested again under the same number.

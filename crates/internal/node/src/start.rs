@@ -29,10 +29,9 @@
 //! are tasks of the serving runtime. So are the log's writes and the applier, although they block on the disk: see
 //! docs/design/decisions/0006.
 //!
-//! Other tasks end with the object that they serve: a write or read of the log (`driver/disk.rs`),
-//! a link to another member (`link.rs`), a store that is being
-//! sent to one (`send_store.rs`), a stream of messages from one (`raft/service/`), and the permit of a write that was
-//! abandoned (`proposal.rs`) or is being paced (`admission/applier.rs`).
+//! The links to the other members run inside the driver's task. Other tasks end with the object that they serve: a write
+//! or read of the log (`driver/disk.rs`), a store that is being sent to another member (`send_store.rs`), and the permit
+//! of a write that was abandoned (`proposal.rs`) or is being paced (`admission/applier.rs`).
 //!
 //! # Blocking and yielding
 //!

@@ -30,7 +30,7 @@ pub use message::{Lane, ReplicaMessage};
 pub use payload::Payload;
 pub use replica::{
     CommittedEntry, FinishedRead, FinishedWrite, FollowerStatus, LogRead, LogWrite, Outputs,
-    RaftStatus, Replica, ReplicaOptions, Role,
+    RaftStatus, Replica, ReplicaOptions, Role, Witness,
 };
 pub use validation::InvalidMessage;
 pub use wire::WireError;

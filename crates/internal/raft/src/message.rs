@@ -37,8 +37,15 @@ impl ReplicaMessage {
             MessageType::MsgAppend | MessageType::MsgPropose => Lane::Entries,
             // The successor of a leader needs its last entries to win the election.
             MessageType::MsgTimeoutNow => Lane::Entries,
+            // A follower ignores the commit of an entry that it doesn't have yet.
+            MessageType::MsgReadIndexResp if self.is_commit_notice() => Lane::Entries,
             _ => Lane::Control,
         }
+    }
+
+    /// Returns whether the message only tells a follower of a commit: it responds to no request for a read index.
+    pub fn is_commit_notice(&self) -> bool {
+        self.0.msg_type == MessageType::MsgReadIndexResp && self.entry_bytes() == 0
     }
 
     /// Id of the receiver.

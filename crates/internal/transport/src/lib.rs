@@ -24,12 +24,14 @@ pub mod metrics;
 mod settings;
 mod state;
 mod status;
+mod task_group;
 pub mod timeline;
 #[cfg(feature = "tls")]
 pub mod tls;
 pub mod tls_config;
 mod url;
 mod wake_filter;
+mod wake_flags;
 
 #[cfg(test)]
 mod tests;
@@ -55,6 +57,7 @@ pub use metrics::{MeteredMethod, MethodKind, TimedCalls, TransportMetrics};
 pub use server::TransportServer;
 pub use settings::{Keepalive, TransportSettings};
 pub use status::{body_error_status, code_name};
+pub use task_group::{GroupSpawner, TaskGroup};
 pub use url::{Url, UrlError};
 pub use usage::{ClientName, Meter, UsageCounts, UsageReport, UsageTable};
 pub use wake_filter::WakeFilter;

@@ -4,6 +4,10 @@
 pub struct PeerCall {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
+    /// the sender's Raft term at the time of the call, which may spare a leader the round that confirms that it still leads;
+    /// 0 while the sender is being repaired
+    #[prost(uint64, tag = "11")]
+    pub witness_term: u64,
     #[prost(oneof = "peer_call::Request", tags = "2, 3, 4, 5, 6, 7, 8, 10")]
     pub request: ::core::option::Option<peer_call::Request>,
 }

@@ -253,6 +253,7 @@ async fn the_peer_port_serves_only_members() {
             client.snapshot(store).await.map(drop),
             client
                 .call(PeerCall {
+                    witness_term: 0,
                     sender,
                     request: Some(peer_call::Request::Progress(Empty {})),
                 })
@@ -260,6 +261,7 @@ async fn the_peer_port_serves_only_members() {
                 .map(drop),
             client
                 .call(PeerCall {
+                    witness_term: 0,
                     sender,
                     request: Some(peer_call::Request::HashKv(HashKvRequest {
                         revision: 1,

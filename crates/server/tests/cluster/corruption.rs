@@ -245,6 +245,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
             .unwrap();
         client
             .call(PeerCall {
+                witness_term: 0,
                 sender,
                 request: Some(peer_call::Request::Suspect(Empty {})),
             })

@@ -32,7 +32,7 @@ pub(super) async fn keep_alive(cluster: &TestCluster, number: usize, id: i64) ->
     responses.message().await.unwrap().unwrap().ttl
 }
 
-async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
+pub(super) async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     leases(cluster, number)
         .lease_time_to_live(request)

@@ -1,5 +1,7 @@
 //! Lineages of new, forced and salvaged clusters. `processes/several/restored.rs` tests restores.
 
+use std::time::Duration;
+
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
@@ -65,6 +67,7 @@ async fn calls_and_open_streams_of_another_lineage_are_refused() {
     let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
     let call = peer
         .call(PeerCall {
+            witness_term: 0,
             sender: sender_with_lineage(&cluster, own ^ 1),
             request: Some(peer_call::Request::Progress(Empty {})),
         })
@@ -100,10 +103,13 @@ async fn the_members_that_a_forced_one_has_left_stop_serving() {
     cluster.until_leader(&[2, 3]).await;
     let lost = cluster.put(2, "k", "lost").await.unwrap();
 
+    // The jump of revisions follows from the age of the cluster, and no time has passed so far.
+    tokio::time::advance(Duration::from_secs(1)).await;
     cluster.restart_with(1, "--force-new-cluster").await;
     assert_ne!(lineage(&cluster, 1).await, old);
     let (revision, compacted) = revisions(&cluster, 1);
-    assert!(revision > lost && compacted == Some(revision));
+    assert!(revision > lost, "{revision}");
+    assert_eq!(compacted, Some(revision));
 
     for number in [2, 3] {
         let leadership = &cluster.member(number).node.leadership;

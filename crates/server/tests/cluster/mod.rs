@@ -22,6 +22,7 @@ mod metrics;
 mod readiness;
 mod reads;
 mod repair;
+mod round_trips;
 mod slow_disks;
 mod snapshots;
 mod stores;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use hyper_util::rt::TokioIo;
-use stentor_transport::Url;
 #[cfg(feature = "tls")]
 use stentor_transport::tls::PeerConnector;
+use stentor_transport::{GroupSpawner, Url};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
@@ -23,8 +23,11 @@ use crate::settings::NodeSettings;
 /// Time after which the next address of a host is tried, if the previous attempt is still pending.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Idle time after which a connection is pinged.
+/// Interval at which the receiver of a link shows that it is alive.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(1);
+
+/// Idle time after which a connection is pinged. A working link is never idle for so long.
+const PING_INTERVAL: Duration = KEEPALIVE.saturating_mul(2);
 
 /// Minimum keepalive timeout for store transfers, where pings queue behind all data in the socket's buffer.
 const BULK_KEEPALIVE: Duration = Duration::from_secs(20);
@@ -106,7 +109,17 @@ impl Dialer {
     /// # Errors
     /// Returns an error if the URL is invalid.
     pub(crate) fn channel(&self, url: &str, settings: &NodeSettings) -> Result<Channel, Status> {
-        self.channel_with_keepalive(url, settings, settings.time_limit())
+        self.lazy_channel(url, settings, |endpoint| endpoint)
+    }
+
+    /// Like [`Dialer::channel`], but the connection runs in a task group instead of tasks of its own.
+    pub(crate) fn channel_in(
+        &self,
+        group: &GroupSpawner,
+        url: &str,
+        settings: &NodeSettings,
+    ) -> Result<Channel, Status> {
+        self.lazy_channel(url, settings, |endpoint| endpoint.executor(group.clone()))
     }
 
     /// Returns a channel for transferring a whole store to or from the member at `url`. It connects when it is first used.
@@ -114,7 +127,10 @@ impl Dialer {
     /// # Errors
     /// Returns an error if the URL is invalid.
     pub fn bulk_channel(&self, url: &str, settings: &NodeSettings) -> Result<Channel, Status> {
-        self.channel_with_keepalive(url, settings, settings.time_limit().max(BULK_KEEPALIVE))
+        let timeout = settings.time_limit().max(BULK_KEEPALIVE);
+        self.lazy_channel(url, settings, |endpoint| {
+            endpoint.keep_alive_timeout(timeout)
+        })
     }
 
     /// Returns whether `url` is the peer URL of an etcd member. There is no time limit.
@@ -141,18 +157,22 @@ impl Dialer {
         Ok(false)
     }
 
-    fn channel_with_keepalive(
+    fn lazy_channel(
         &self,
         url: &str,
         settings: &NodeSettings,
-        keepalive: Duration,
+        configure: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Channel, Status> {
         let parsed = Url::parse(url).map_err(|error| invalid_peer_url(url, &error))?;
 
         // The endpoint always has the scheme `http`, since the dialer adds TLS if the URL requires it.
         let (_, authority) = parsed.as_str().split_once("://").unwrap_or_default();
         let endpoint = Endpoint::from_shared(format!("http://{authority}"))
-            .map_err(|error| invalid_peer_url(url, &error))?;
+            .map_err(|error| invalid_peer_url(url, &error))?
+            .connect_timeout(settings.connect_time())
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(settings.time_limit())
+            .keep_alive_while_idle(true);
 
         let target = Target::of(&parsed);
         let dial = self.0.clone();
@@ -161,12 +181,7 @@ impl Dialer {
             async move { connection.await.map(TokioIo::new) }
         });
 
-        Ok(endpoint
-            .connect_timeout(settings.connect_time())
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(keepalive)
-            .keep_alive_while_idle(true)
-            .connect_with_connector_lazy(connect))
+        Ok(configure(endpoint).connect_with_connector_lazy(connect))
     }
 }
 

@@ -36,7 +36,7 @@ impl Leadership {
             let pulses = local.progress.log_pulses();
             sleep(interval).await;
             let is_log_stalled = self.monitors_log() && local.progress.log_pulses() == pulses;
-            local.progress.set_log_stalled(is_log_stalled);
+            publish(&local.progress.is_log_stalled, is_log_stalled);
 
             let liveness = watchdog.check(Sample {
                 is_log_stalled,

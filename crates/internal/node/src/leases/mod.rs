@@ -10,7 +10,7 @@ use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
-use stentor_raft::Role;
+use stentor_raft::{Role, Witness};
 use stentor_state::{ApplyResponse, Caller, StateView};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -159,7 +159,7 @@ impl Leases {
                 let cluster_stall = self.local.is_cluster_stalled.subscribe();
                 let renewed = self
                     .call_on_leader(
-                        move || self.renew_here(ids),
+                        move || self.renew_here(ids, None),
                         move |leader| self.backend.renew_leases(leader, ids),
                     )
                     .await;
@@ -182,28 +182,32 @@ impl Leases {
     /// Returns the errors of [`Leases::renew`].
     pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
         Box::pin(self.call_on_leader(
-            move || self.time_left_here(id),
+            move || self.time_left_here(id, None),
             move |leader| self.backend.lease_time_left(leader, id),
         ))
     }
 
-    /// Like [`Leases::renew`], but only on the leader.
+    /// Like [`Leases::renew`], but only on the leader. `witness` is the member that has passed the call on.
     ///
     /// # Errors
     /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
-    pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
+    pub(crate) async fn renew_here(
+        &self,
+        ids: &[i64],
+        witness: Option<Witness>,
+    ) -> Result<Vec<i64>, ProposeError> {
         // If committed entries aren't applied yet, confirming the leadership may wait for this member's disk. Extend
         // the leases first, so that they don't expire meanwhile. That is safe, since the client isn't told yet.
         if self.local.progress.committed() > self.local.progress.applied() {
             self.lessor.renew_now(ids);
         }
 
-        self.confirm_leadership(BarrierScope::RevocationsOf(ids.to_vec()))
+        self.confirm_leadership(BarrierScope::RevocationsOf(ids.to_vec()), witness)
             .await?;
         if !self.lessor.knows_all(ids) {
             // An unknown lease may be granted already, on a member with a faster disk. Wait until all
             // committed entries are applied here.
-            self.confirm_leadership(BarrierScope::All).await?;
+            self.confirm_leadership(BarrierScope::All, witness).await?;
         }
 
         let ttls = self.lessor.renew(ids).await?;
@@ -234,12 +238,16 @@ impl Leases {
         })
     }
 
-    /// Like [`Leases::time_left`], but only on the leader.
+    /// Like [`Leases::time_left`], but only on the leader. `witness` is the member that has passed the call on.
     ///
     /// # Errors
     /// Returns the errors of [`Leases::time_left`], and `NotLeader` if this member is not the leader.
-    pub(crate) async fn time_left_here(&self, id: i64) -> Result<Option<Duration>, ProposeError> {
-        self.confirm_leadership(BarrierScope::All).await?;
+    pub(crate) async fn time_left_here(
+        &self,
+        id: i64,
+        witness: Option<Witness>,
+    ) -> Result<Option<Duration>, ProposeError> {
+        self.confirm_leadership(BarrierScope::All, witness).await?;
 
         match self.lessor.remaining(id)? {
             Some(left) if exists(&self.local.view(), id) => Ok(Some(left)),
@@ -256,7 +264,7 @@ impl Leases {
         ids: &'a [i64],
     ) -> BoxFuture<'a, Result<Vec<Duration>, ProposeError>> {
         Box::pin(async move {
-            self.confirm_leadership(BarrierScope::All).await?;
+            self.confirm_leadership(BarrierScope::All, None).await?;
             ids.iter()
                 .map(|id| Ok(self.lessor.remaining(*id)?.unwrap_or_default()))
                 .collect()
@@ -265,9 +273,13 @@ impl Leases {
 
     /// Fails unless a majority confirms that this member still leads. A deposed leader would promise time that its
     /// successor doesn't know of.
-    async fn confirm_leadership(&self, scope: BarrierScope) -> Result<(), EtcdError> {
+    async fn confirm_leadership(
+        &self,
+        scope: BarrierScope,
+        witness: Option<Witness>,
+    ) -> Result<(), EtcdError> {
         self.ensure_leads()?;
-        self.barrier.pass_for(scope).await?;
+        self.barrier.pass_for(scope, witness).await?;
         // The barrier also succeeds on a follower, so check that this member wasn't deposed meanwhile.
         self.ensure_leads()
     }

@@ -1,10 +1,10 @@
 //! How far the log is committed and applied.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use stentor_conventions::invariant;
 use stentor_conventions::invariants::Violation;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Wakes a task when a given entry is applied. Costs one comparison for each group of entries.
 #[derive(Debug)]
@@ -43,7 +43,8 @@ pub(crate) struct LogProgress {
     /// Time of the last applied entry that has asked for a compaction, or 0.
     compacted_unix_ms: AtomicU64,
     log_pulses: AtomicU64,
-    is_log_stalled: AtomicBool,
+    /// True if Raft's log was stuck at the watchdog's last check.
+    pub(crate) is_log_stalled: watch::Sender<bool>,
     /// Size in bytes of the committed entries that wait for the applier.
     waiting_bytes: AtomicUsize,
     /// Entry that the driver waits for.
@@ -113,15 +114,6 @@ impl LogProgress {
 
     pub(crate) fn count_log_pulse(&self) {
         self.log_pulses.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns whether Raft's log was stuck at the watchdog's last check.
-    pub(crate) fn is_log_stalled(&self) -> bool {
-        self.is_log_stalled.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_log_stalled(&self, is_stalled: bool) {
-        self.is_log_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     pub(crate) fn waiting_bytes(&self) -> usize {

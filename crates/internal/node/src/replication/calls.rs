@@ -8,6 +8,7 @@ use stentor_proto::peerpb::{
     ChecksumResponse, Empty, HashKvRequest, HashKvResponse, Lineage, MembersResponse, PeerReply,
     RenewLeasesResponse,
 };
+use stentor_raft::Witness;
 use stentor_state::StateView;
 use tonic::Status;
 
@@ -16,8 +17,13 @@ use crate::error::ProposeError;
 use crate::grpc_status::store_status;
 use crate::node::Node;
 
-/// Serves one request. `request` is `None` if only a newer version knows it.
-pub(super) async fn serve(node: &Node, request: Option<Request>) -> Result<PeerReply, Status> {
+/// Serves one request. `request` is `None` if only a newer version knows it. `witness` is the caller, if it can
+/// be one.
+pub(super) async fn serve(
+    node: &Node,
+    request: Option<Request>,
+    witness: Option<Witness>,
+) -> Result<PeerReply, Status> {
     let request = request
         .ok_or_else(|| Status::unimplemented("stentor: this member doesn't know the request"))?;
     node.integrity.check().map_err(ProposeError::from)?;
@@ -25,9 +31,11 @@ pub(super) async fn serve(node: &Node, request: Option<Request>) -> Result<PeerR
     let response = match request {
         Request::Members(_) => Response::Members(members(node)),
         Request::RenewLeases(leases) => Response::RenewLeases(RenewLeasesResponse {
-            ttls: node.leases.renew_here(&leases.ids).await?,
+            ttls: node.leases.renew_here(&leases.ids, witness).await?,
         }),
-        Request::LeaseTimeLeft(id) => Response::LeaseTimeLeft(lease_ms_left(node, id).await?),
+        Request::LeaseTimeLeft(id) => {
+            Response::LeaseTimeLeft(lease_ms_left(node, id, witness).await?)
+        }
         Request::Progress(_) if !node.local.is_leader() => return Err(EtcdError::NotLeader.into()),
         Request::Progress(_) => Response::Progress(node.replication.backend.followers().await?),
         Request::Checksum(index) => Response::Checksum(checksum(node, index).await),
@@ -46,8 +54,12 @@ pub(super) async fn serve(node: &Node, request: Option<Request>) -> Result<PeerR
 }
 
 /// Returns the remaining time of a lease in milliseconds, or -1 if it doesn't exist.
-async fn lease_ms_left(node: &Node, id: i64) -> Result<i64, ProposeError> {
-    let Some(left) = node.leases.time_left_here(id).await? else {
+async fn lease_ms_left(
+    node: &Node,
+    id: i64,
+    witness: Option<Witness>,
+) -> Result<i64, ProposeError> {
+    let Some(left) = node.leases.time_left_here(id, witness).await? else {
         return Ok(-1);
     };
 

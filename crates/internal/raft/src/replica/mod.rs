@@ -8,6 +8,7 @@ mod options;
 mod outputs;
 mod proposals;
 mod read_rounds;
+mod reads;
 mod ready;
 mod replication;
 #[cfg(test)]
@@ -17,13 +18,14 @@ mod write;
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::{Entry, MessageType};
-use raft::{Config, RawNode, ReadState, StateRole};
+use raft::{Config, RawNode, StateRole};
 
 use self::deferred::DeferredProposals;
 pub use self::options::ReplicaOptions;
 pub use self::outputs::{CommittedEntry, FollowerStatus, Outputs, RaftStatus, Role};
 use self::proposals::{LeavingCheck, join_proposals};
 use self::read_rounds::ReadRounds;
+pub use self::reads::Witness;
 use self::ready::WriteQueue;
 use self::replication::Windows;
 pub use self::replication::{FinishedRead, LogRead};
@@ -172,6 +174,7 @@ impl Replica {
         self.restore_election_timeout();
         if self.is_leader() {
             self.tick_windows();
+            self.read_rounds.ask_all();
             self.node.tick();
             self.resign_if_disk_lags();
         } else if self.is_saving_vote() {
@@ -230,22 +233,6 @@ impl Replica {
         }
     }
 
-    /// Requests a read index (Raft thesis, section 6.4): once that entry is applied, all reads that have arrived so far
-    /// are linearizable. The request is lost if there is no leader or the leader changes, and must then be repeated in
-    /// a new round. A new round replaces a pending one.
-    pub fn read_index(&mut self, round: u64) {
-        if self.is_stalled() {
-            return;
-        }
-
-        let context = [&self.read_prefix[..], &round.to_be_bytes()].concat();
-        if self.is_leader() {
-            self.read_rounds.add(self.id, context.into());
-        } else {
-            self.node.read_index(context);
-        }
-    }
-
     /// Processes a message from another member. `unix_ms` is the time of its arrival in milliseconds since 1970.
     ///
     /// # Errors
@@ -295,6 +282,7 @@ impl Replica {
 
         match message.0.msg_type {
             MessageType::MsgHeartbeat => self.step_heartbeat(message),
+            MessageType::MsgHeartbeatResponse => self.step_heartbeat_response(message),
             MessageType::MsgTimeoutNow => self.step_timeout_now(message),
             MessageType::MsgReadIndex => self.step_read_request(message),
             _ => self.step_library(message),
@@ -337,16 +325,6 @@ impl Replica {
         let raft = &self.node.raft;
         if raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
             self.postponed_campaign = Some(request);
-        }
-    }
-
-    /// Adds a request to the next read round. The library would start a round for each request, or
-    /// forward it if another member leads. The sender repeats it if needed.
-    fn step_read_request(&mut self, mut message: ReplicaMessage) {
-        if self.is_leader()
-            && let Some(request) = message.0.take_entries().into_iter().next()
-        {
-            self.read_rounds.add(message.from(), request.data);
         }
     }
 
@@ -402,6 +380,7 @@ impl Replica {
             .map_err(library_error)?;
         let membership = Membership::from_raft(&state);
         self.node.mut_store().membership = membership.clone();
+        self.widen_read_rounds();
 
         let leader = self.node.raft.leader_id;
         if self.is_leader() && !membership.voters.contains(&self.id) {
@@ -450,9 +429,10 @@ impl Replica {
     pub fn advance(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
         loop {
             self.propose_deferred();
-            self.begin_read_round();
+            self.serve_read_requests(outputs);
             self.replicate();
             if !self.node.has_ready() {
+                self.announce_commit(outputs);
                 return self.check_log();
             }
             self.handle_ready(outputs)?;
@@ -501,39 +481,6 @@ impl Replica {
             Some(error) => Err(ReplicaError::Read(error)),
             None => Ok(()),
         }
-    }
-
-    /// Starts the next read round if possible. Before a leader has committed an entry of its own term it doesn't know
-    /// the commit index, and the library would drop the round.
-    fn begin_read_round(&mut self) {
-        if self.read_rounds.is_due() && self.is_leader() && self.has_committed_in_term() {
-            self.node.read_index(self.read_rounds.begin());
-        }
-    }
-
-    /// Emits the result of a read round to all members that wait for it, including this one.
-    fn finish_read_round(&mut self, state: &ReadState, outputs: &mut impl Outputs) {
-        // On a follower, the state is the leader's response to this member's own request.
-        if let Some(round) = self.own_read_round(&state.request_ctx) {
-            outputs.may_read(round, state.index);
-        }
-
-        // On the leader, the state completes a round that several members may have joined.
-        let mut responses = Vec::new();
-        for (member, context) in self.read_rounds.finish(&state.request_ctx) {
-            if member != self.id {
-                let mut response = self.message(MessageType::MsgReadIndexResp, member);
-                response.index = state.index;
-                response.entries.push(Entry {
-                    data: context,
-                    ..Entry::default()
-                });
-                responses.push(response);
-            } else if let Some(round) = self.own_read_round(&context) {
-                outputs.may_read(round, state.index);
-            }
-        }
-        send(outputs, responses);
     }
 
     /// Creates a message of the current term, as the library would.
@@ -611,13 +558,6 @@ impl Replica {
             .set_randomized_election_timeout(self.election_timeout);
     }
 
-    /// Extracts the round number from the context of a read request. Returns `None` unless this process sent
-    /// the request.
-    fn own_read_round(&self, context: &[u8]) -> Option<u64> {
-        let round = context.strip_prefix(&self.read_prefix[..])?;
-        Some(round.first_chunk().copied().map_or(0, u64::from_be_bytes))
-    }
-
     /// Transfers leadership to another voter, if this member is the leader. The voter is asked to start an election
     /// once it has all entries. Until then, for at most an election timeout, proposals of this member are refused, and
     /// forwarded ones are deferred.
@@ -641,6 +581,9 @@ impl Replica {
     /// Reports that a message to this member could not be delivered.
     pub fn unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
+        if self.read_rounds.asks(id) {
+            self.widen_read_rounds();
+        }
     }
 
     /// Reports whether a snapshot for this member was delivered.

@@ -64,6 +64,8 @@ impl ReplicaOptions {
             max_inflight_msgs: self.max_inflight_messages,
             check_quorum: true,
             pre_vote: true,
+            // `Replica::announce_commit` does that with messages that need no response.
+            skip_bcast_commit: true,
             max_uncommitted_size: self.max_uncommitted_bytes,
             max_committed_size_per_ready: self.max_committed_bytes,
             ..raft::Config::default()

@@ -192,6 +192,7 @@ impl Replica {
         outputs: &mut impl Outputs,
     ) -> Result<(), Violation> {
         self.track_appends(&mut messages);
+        self.drop_needless_heartbeats(&mut messages);
 
         // A leader sends entries while it writes them (Raft thesis, section 10.2.1), but no term
         // is announced before it is on disk. A sole voter elects itself without any message. If it

@@ -8,14 +8,18 @@
 //! Probes, the appends that search for the end of a follower's log, are empty too. The library repeats them
 //! after each heartbeat, and heartbeats overtake entries, so copies of the same entries would pile up on a
 //! slow link.
+//!
+//! A follower learns of a commit with its next append. If there is none at hand, it gets a *commit notice*, which it
+//! doesn't acknowledge. That is the response to a read that nobody has requested.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState};
 
-use super::{Replica, ReplicaError, ReplicaOptions};
+use super::{Outputs, Replica, ReplicaError, ReplicaOptions, send};
 use crate::log::{LogReader, RaftLogEntry, ReadError};
 
 /// A leader's unacknowledged appends to each follower, and their limits.
@@ -32,6 +36,8 @@ struct Window {
     /// The last index and the size of each append.
     appends: VecDeque<(u64, u64)>,
     bytes: u64,
+    /// The commit index that the follower has once all that it was sent has arrived.
+    announced: u64,
     /// True while a [`LogRead`] for the follower is under way.
     is_reading: bool,
 }
@@ -88,6 +94,7 @@ impl Window {
         if is_rewound || progress.state != ProgressState::Replicate {
             self.appends.clear();
             self.bytes = 0;
+            self.announced = 0;
         }
 
         while let Some(&(last, bytes)) = self.appends.front()
@@ -171,6 +178,10 @@ impl Replica {
     pub(super) fn track_appends(&mut self, messages: &mut Vec<Message>) {
         for append in messages.iter().filter(|message| is_append(message)) {
             self.pause_probing(append.to);
+
+            let window = self.window(append.to);
+            let last_sent = append.index + append.entries.len() as u64;
+            window.announced = append.commit.min(last_sent);
             let Some(last) = append.entries.last() else {
                 continue;
             };
@@ -180,12 +191,47 @@ impl Replica {
                 .iter()
                 .map(|entry| entry.data.len() as u64)
                 .sum();
-            let window = self.window(append.to);
             window.appends.push_back((last.index, bytes));
             window.bytes += bytes;
         }
 
         drop_redundant_appends(messages);
+    }
+
+    /// Sends a commit notice to each follower that has been sent committed entries, but doesn't know that they are. If
+    /// the notice is lost, the next heartbeat replaces it.
+    pub(super) fn announce_commit(&mut self, outputs: &mut impl Outputs) {
+        if !self.is_leader() {
+            return;
+        }
+
+        let mut notices = Vec::new();
+        for (follower, index) in self.unannounced_commits() {
+            self.window(follower).announced = index;
+            notices.push(self.read_response(follower, Bytes::new(), index));
+        }
+        send(outputs, notices);
+    }
+
+    /// Returns each follower that needs a commit notice, with the index for it.
+    fn unannounced_commits(&self) -> Vec<(u64, u64)> {
+        let raft = &self.node.raft;
+        let mut unannounced = Vec::new();
+
+        for (&follower, window) in &self.windows.by_follower {
+            let Some(progress) = raft.prs().get(follower) else {
+                continue;
+            };
+            // A notice can only name an entry of its own term. The appends that follow an older entry commit it.
+            let index = self.committed().min(progress.next_idx.saturating_sub(1));
+            if progress.state == ProgressState::Replicate
+                && index > window.announced
+                && raft.raft_log.match_term(index, raft.term)
+            {
+                unannounced.push((follower, index));
+            }
+        }
+        unannounced
     }
 
     /// Sends no further probe until the follower has responded. The library pauses only after entries.

@@ -17,6 +17,7 @@ mod network;
 mod reached;
 mod reads;
 mod rejected;
+mod witnesses;
 mod world;
 
 use rand::RngExt;

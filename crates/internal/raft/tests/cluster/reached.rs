@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use stentor_raft::InvalidMessage;
 
 /// Situations to reach.
-const SITUATIONS: [&str; 58] = [
+const SITUATIONS: [&str; 60] = [
     "heartbeat answered during a write",
     "crash during a write",
     "change of leader during a write",
@@ -61,6 +61,8 @@ const SITUATIONS: [&str; 58] = [
     "change without effect",
     "transfer",
     "read repeated",
+    "read with a witness",
+    "commit notice",
     "read served by a leader",
     "read served by a follower",
     "voter added to a sole one",

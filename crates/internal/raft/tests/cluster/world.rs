@@ -21,6 +21,7 @@ use crate::member::{Effect, Limits, Member, Outcome, Store};
 use crate::network::{Conditions, Envelope, Network};
 use crate::reached::{Attacks, Reached};
 use crate::reads::Reads;
+use crate::witnesses::Witnesses;
 
 /// The agreed entry after which a cluster starts.
 pub(crate) const START: LogPosition = LogPosition { term: 1, index: 1 };
@@ -38,6 +39,7 @@ pub(crate) struct World {
     pub check: Checker,
     pub reached: Reached,
     pub reads: Reads,
+    witnesses: Witnesses,
     pub limits: Limits,
     /// Probability in percent that a member does pending work in this tick.
     pub work_percent: u32,
@@ -88,6 +90,7 @@ impl World {
             check: Checker::new(START),
             reached: Reached::default(),
             reads: Reads::default(),
+            witnesses: Witnesses::default(),
             limits,
             work_percent,
             next_id: voters + 1,
@@ -314,6 +317,10 @@ impl World {
             Effect::Send(messages) => {
                 for message in messages {
                     self.check_persisted(id, &message)?;
+                    let has_witness = self.witnesses.check(&self.members[&id], &message)?;
+                    self.reached.count_if("read with a witness", has_witness);
+                    self.reached
+                        .count_if("commit notice", message.is_commit_notice());
                     self.send(id, message);
                 }
             }
@@ -486,6 +493,7 @@ impl World {
             .as_ref()
             .is_some_and(|losses| !losses.uses_min_vote_positions);
 
+        self.witnesses.arrives(&envelope.message);
         let member = self.member(to);
         member.received.extend(envelope.store);
         member.dirty = true;
@@ -886,6 +894,7 @@ impl World {
         };
         let round = self.reads.begin(id, member.incarnation, min_index, now);
         replica.read_index(round);
+        self.witnesses.asks(member, round);
         member.dirty = true;
         self.advance(id)
     }
@@ -905,7 +914,9 @@ impl World {
                 && let Some(replica) = &mut member.replica
             {
                 self.reached.count("read repeated");
-                replica.read_index(self.reads.retry(id, incarnation, self.now));
+                let round = self.reads.retry(id, incarnation, self.now);
+                replica.read_index(round);
+                self.witnesses.asks(member, round);
                 member.dirty = true;
             }
         }

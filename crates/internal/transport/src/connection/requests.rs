@@ -8,18 +8,18 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::task::{Context, Poll, Waker, ready};
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use futures::task::AtomicWaker;
 use stentor_conventions::cpu;
 use tokio::task::coop::has_budget_remaining;
 
 use crate::call::executor::RequestExecutor;
 use crate::client::{BLOCKED_ROUNDS, CurrentConnection};
 use crate::connection::busy::BusyHandle;
+use crate::wake_flags::WakeFlags;
 
 /// Maximum number of passes before the task yields to others. A call takes two or three passes, and each pass may
 /// transfer 64 KiB.
@@ -28,6 +28,11 @@ const MAX_PASSES: usize = 4;
 /// Number of polls of requests after which a pass sends their output. The output of a thousand streams at once would
 /// overflow the socket, and wait in memory where no stream notices that it is late.
 const POLLS_PER_PASS: u32 = 64;
+
+/// Flag: the connection must be polled.
+const CONNECTION: u8 = 1;
+/// Flag: some requests must be polled.
+const REQUESTS: u8 = 2;
 
 /// The unfinished requests of a connection.
 pub(super) struct RunningRequests {
@@ -43,10 +48,7 @@ pub(super) struct RunningRequests {
 impl RunningRequests {
     /// Creates the set of requests received through `executor`.
     pub(super) fn new(executor: RequestExecutor, busy: BusyHandle) -> RunningRequests {
-        let wakes = Arc::new(WakeFlags {
-            due: AtomicU8::new(CONNECTION),
-            task: AtomicWaker::new(),
-        });
+        let wakes = WakeFlags::new(CONNECTION);
         let connection_waker = wakes.waker(CONNECTION);
         let requests_waker = wakes.waker(REQUESTS);
 
@@ -208,69 +210,6 @@ impl Future for RunningRequest {
             cx.waker().wake_by_ref();
         }
         self.future.as_mut().poll(cx)
-    }
-}
-
-/// Flag: the connection must be polled.
-const CONNECTION: u8 = 1;
-/// Flag: some requests must be polled.
-const REQUESTS: u8 = 2;
-/// Flag: the task is running. It will find new work without being woken.
-const RUNNING: u8 = 4;
-
-/// Pending work, and the task to wake for it. Suppresses wakeups while the task is running, since each costs a trip
-/// through the scheduler and often wakes another thread needlessly.
-struct WakeFlags {
-    due: AtomicU8,
-    task: AtomicWaker,
-}
-
-impl WakeFlags {
-    /// Returns a waker that marks `flag` as due.
-    fn waker(self: &Arc<Self>, flag: u8) -> Waker {
-        Waker::from(Arc::new(FlagWaker {
-            flag,
-            wakes: self.clone(),
-        }))
-    }
-
-    fn begin(&self, cx: &Context<'_>) {
-        // Register before taking any work, so that a wakeup right after `try_sleep` finds the waker.
-        self.task.register(cx.waker());
-        self.due.fetch_or(RUNNING, Ordering::AcqRel);
-    }
-
-    fn take(&self, flag: u8) -> bool {
-        self.due.fetch_and(!flag, Ordering::AcqRel) & flag != 0
-    }
-
-    /// Clears [`RUNNING`] unless work is pending, and returns whether it did. Later work then wakes the task.
-    fn try_sleep(&self) -> bool {
-        self.due
-            .compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire)
-            .is_ok()
-    }
-
-    fn wake(&self, flag: u8) {
-        // If work was already pending, the task was woken or is running.
-        if self.due.fetch_or(flag, Ordering::AcqRel) == 0 {
-            self.task.wake();
-        }
-    }
-}
-
-struct FlagWaker {
-    flag: u8,
-    wakes: Arc<WakeFlags>,
-}
-
-impl Wake for FlagWaker {
-    fn wake(self: Arc<Self>) {
-        self.wakes.wake(self.flag);
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        self.wakes.wake(self.flag);
     }
 }
 

@@ -26,6 +26,7 @@ async fn a_single_node_serves_whatever_strangers_say() {
         lineage: ids.lineage,
     });
     peer.call(PeerCall {
+        witness_term: 0,
         sender,
         request: Some(peer_call::Request::Ask(Default::default())),
     })

@@ -99,8 +99,8 @@ async fn send_until_replied(
 
 fn encode_call(request: Request) -> Bytes {
     let call = PeerCall {
-        sender: None,
         request: Some(request),
+        ..PeerCall::default()
     };
     call.encode_to_vec().into()
 }
@@ -230,8 +230,8 @@ async fn serve_one(
 
     let request = PeerCall::decode(payload).ok().and_then(|call| call.request);
     let response = match request {
-        Some(Request::HashKv(_)) => Ok(calls::serve(node, request).boxed().await),
-        _ => timeout(SERVE_TIMEOUT, calls::serve(node, request)).await,
+        Some(Request::HashKv(_)) => Ok(calls::serve(node, request, None).boxed().await),
+        _ => timeout(SERVE_TIMEOUT, calls::serve(node, request, None)).await,
     };
     in_progress.lock().remove(&(sender, number));
 

@@ -4,7 +4,7 @@
 //! store and the network:
 //!
 //! - `driver/`: the task that owns the replica and its log.
-//! - `peers/`: the outgoing links to the other members.
+//! - `peers/`: the outgoing links to the other members, which run in the driver's task.
 //! - `service/`: the gRPC service that the links of the other members connect to.
 //! - `measured_disk.rs`: the metrics of the log's writes.
 //!

@@ -237,16 +237,18 @@ impl Cluster {
         has_sent
     }
 
-    /// Advances the members and delivers their messages until there are none left.
-    fn deliver_all(&mut self) {
+    /// Advances the members and delivers their messages until there are none left. Returns their number.
+    fn deliver_all(&mut self) -> usize {
+        let mut count = 0;
         loop {
             for member in self.values_mut() {
                 member.advance();
                 member.apply();
                 member.advance();
+                count += member.outputs.sent.len();
             }
             if !self.deliver_sent() {
-                return;
+                return count;
             }
         }
     }

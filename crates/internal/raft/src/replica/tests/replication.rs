@@ -123,3 +123,35 @@ fn heartbeats_that_overtake_a_probe_do_not_multiply_entries() {
     cluster.deliver_all();
     assert_eq!(cluster[3].replica.last(), cluster[1].replica.last());
 }
+
+#[test]
+fn a_follower_learns_of_a_commit_at_once_and_does_not_acknowledge_it() {
+    let mut cluster = Cluster::with_leader(3);
+
+    cluster[1].propose(1);
+    // An append, its acknowledgement and a notice for each follower.
+    assert_eq!(cluster.deliver_all(), 6);
+
+    let last = cluster[1].replica.last().index;
+    assert!(cluster.values().all(|it| it.replica.committed() == last));
+}
+
+#[test]
+fn an_append_replaces_the_notice_of_a_commit() {
+    let mut cluster = Cluster::with_leader(3);
+    cluster[1].propose(1);
+    for id in [1, 2, 3] {
+        let sent = cluster[id].take_sent();
+        cluster.deliver(sent);
+    }
+
+    cluster[1].propose(1);
+    let sent = cluster[1].take_sent();
+    assert!(sent.iter().all(ReplicaMessage::has_entries), "{sent:?}");
+
+    cluster.deliver(sent);
+    assert_eq!(
+        cluster[3].replica.committed(),
+        cluster[1].replica.committed()
+    );
+}

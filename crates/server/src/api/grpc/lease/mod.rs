@@ -125,14 +125,17 @@ impl Lease for LeaseService {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Reply<LeaseTimeToLiveResponse> {
         let (caller, LeaseTimeToLiveRequest { id, keys }) = split(request);
-        let view = self.reads.read(Consistency::Linearizable).await?;
+        // Both have the leader confirmed. Begun together, they share the messages for that.
+        let (view, remaining) = futures::try_join!(
+            self.reads.read(Consistency::Linearizable),
+            self.leases.time_left(id),
+        )?;
         if keys {
             view.authorize(&caller, &AccessRequest::ShowLease(id))?;
         }
 
         let header = Some(self.local.header(view.revision()));
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
-        let remaining = self.leases.time_left(id).await?;
         let (Some((lease_id, lease)), Some(remaining)) = (lease, remaining) else {
             // As in etcd, a TTL of -1 means that the lease doesn't exist.
             return Ok(Response::new(LeaseTimeToLiveResponse {

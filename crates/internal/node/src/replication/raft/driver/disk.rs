@@ -63,6 +63,14 @@ impl DiskTasks {
         self.write = Some(AbortOnDropHandle::new(tokio::spawn(task)));
     }
 
+    /// Does a write in the caller's task, which it blocks.
+    pub(super) async fn write(&mut self, write: LogWrite) -> FinishedWrite {
+        let (written, took) =
+            run_write(write, self.local.clone(), self.blocking_monitor.clone()).await;
+        self.is_slow = took > SLOW_WRITE;
+        written
+    }
+
     pub(super) fn start_read(&mut self, read: LogRead) {
         let workers = self.local.environment.workers;
         self.reads.spawn(workers.blocking(|| read.run()));

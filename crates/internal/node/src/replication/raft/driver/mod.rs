@@ -1,11 +1,13 @@
 //! The task that owns the replica and its log.
 //!
-//! It doesn't wait while the log is written, so heartbeats and reads go on: see docs/design/replication.md#writes.
+//! The links to the other members run in this task too. While there are any, it doesn't wait for the disk, so
+//! heartbeats and reads go on: see docs/design/replication.md#writes.
 //!
 //! - `start.rs`: creates the driver, and elects a member that is the only voter.
 //! - `first_election.rs`: shortens the wait for the first election after a start.
 //! - `epochs.rs`, `ballot.rs`: begins an epoch after each election, and decides whether it skips revisions.
 //! - `disk.rs`: runs the replica's writes and reads.
+//! - `reads.rs`: passes linearizable reads to the replica.
 //! - `room.rs`: decides whether there is room for more entries.
 //! - `outputs.rs`: handles what the replica wants sent, applied or installed.
 //! - `purge.rs`: deletes log entries that nobody needs any more.
@@ -20,6 +22,7 @@ mod epochs;
 mod first_election;
 mod outputs;
 mod purge;
+mod reads;
 mod revocations;
 mod room;
 mod start;
@@ -38,8 +41,10 @@ use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, log_entry};
 use stentor_raft::{
-    FinishedWrite, MembershipChange, ProposalRefusal, Replica, ReplicaError, ReplicaMessage, Role,
+    FinishedWrite, LogWrite, MembershipChange, ProposalRefusal, Replica, ReplicaError,
+    ReplicaMessage, Role,
 };
+use stentor_transport::TaskGroup;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
@@ -137,31 +142,40 @@ enum RaftInput {
 }
 
 impl Driver {
-    /// Runs until the server stops and all accepted proposals are in the log, until the log fails, or until damage is
-    /// reported.
-    async fn run(mut self, stop: CancellationToken) {
-        if let Err(halt) = self.drive_and_sync(&stop).await {
-            halt_member(
-                &self.local,
-                &self.integrity,
-                &self.feed.pending,
-                WriteTarget::Log,
-                &halt,
-            );
-            if self.has_others() {
-                // Publish that there is no leader, so that clients move to other members.
-                self.feed.publish_no_leader();
+    /// Runs the driver and its `links` until the server stops and all accepted proposals are in the log, until the log
+    /// fails, or until damage is reported.
+    async fn run(mut self, links: TaskGroup, stop: CancellationToken) {
+        let driving = async {
+            if let Err(halt) = self.drive_and_sync(&stop).await {
+                self.halt(&halt).await;
             }
-
-            if let Some(message) = self.replica.timeout_now_message() {
-                self.peers.send(vec![message]);
-                // If the links were closed at once, the message would be lost.
-                sleep(self.local.settings.heartbeat_interval).await;
-            }
-        }
+        };
+        links.run_with(driving).await;
 
         self.peers.close();
         self.disk.close().await;
+    }
+
+    /// Fails the waiting calls, and lets another member lead.
+    async fn halt(&mut self, halt: &Halt) {
+        halt_member(
+            &self.local,
+            &self.integrity,
+            &self.feed.pending,
+            WriteTarget::Log,
+            halt,
+        );
+        self.peers.set_witness_term(None);
+        if self.has_others() {
+            // Publish that there is no leader, so that clients move to other members.
+            self.feed.publish_no_leader();
+        }
+
+        if let Some(message) = self.replica.timeout_now_message() {
+            self.peers.send(vec![message]);
+            // If the links were closed at once, the message could be lost.
+            sleep(self.local.settings.heartbeat_interval).await;
+        }
     }
 
     async fn drive_and_sync(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
@@ -207,13 +221,14 @@ impl Driver {
         let mut ticks = interval(self.local.settings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop_deadline = None;
+        let mut stopped = pin!(stop.cancelled());
         let mut damaged = pin!(self.integrity.damaged());
 
         loop {
             let input = tokio::select! {
                 biased;
                 damage = &mut damaged => return Err(Halt::Damaged(damage)),
-                () = stop.cancelled(), if stop_deadline.is_none() => RaftInput::Stop,
+                () = &mut stopped, if stop_deadline.is_none() => RaftInput::Stop,
                 () = self.local.progress.reached() => RaftInput::Applied,
                 Some((index, change)) = self.feed.changes.recv() => RaftInput::Changed(index, change),
                 () = until_instant(self.retry.as_ref().map(|retry| retry.at)), if !self.disk.is_writing() => RaftInput::Retry,
@@ -231,6 +246,7 @@ impl Driver {
                 () = std::future::ready(()), if stop_deadline.is_some_and(|at| !self.can_finish(at)) => return Ok(()),
             };
 
+            let is_proposal = matches!(input, RaftInput::Propose(_));
             match input {
                 RaftInput::Stop => {
                     // Accepted proposals are still logged, but no new ones are accepted.
@@ -255,11 +271,11 @@ impl Driver {
                     }
                     self.propose_group(proposal);
                 }
-                RaftInput::Read(read) => self.feed.reads.rounds.add(read),
+                RaftInput::Read(read) => self.add_read(read),
             }
 
             // Take everything else that is queued, so that it shares the next write.
-            self.feed.reads.gather();
+            self.take_queued_reads();
             self.take_queued_messages()?;
             if let Some(offer) = self.offered.take() {
                 self.offer_store(offer).await?;
@@ -269,6 +285,9 @@ impl Driver {
             if self.feed.reads.rounds.is_due() {
                 // The last round of reads has ended, and more reads are waiting for the next one.
                 self.advance()?;
+            }
+            if is_proposal && self.is_alone() && !self.is_busy && !self.disk.is_slow() {
+                self.write_in_this_task().await?;
             }
             self.start_disk_tasks();
             self.prepare_log().await;
@@ -496,12 +515,36 @@ impl Driver {
             self.disk.start_read(read);
         }
 
-        if !self.awaits_retry()
-            && let Some(write) = self.replica.next_write()
-        {
-            self.unsynced.start_write();
+        if let Some(write) = self.next_write() {
             self.disk.start_write(write);
         }
+    }
+
+    fn next_write(&mut self) -> Option<LogWrite> {
+        if self.awaits_retry() {
+            return None;
+        }
+
+        let write = self.replica.next_write()?;
+        self.unsynced.start_write();
+        Some(write)
+    }
+
+    /// Writes a lone proposal of the only member, whose driver has nothing else to do meanwhile. With a further task,
+    /// the runtime would wake a second thread for each put: see docs/design/decisions/0006.
+    async fn write_in_this_task(&mut self) -> Result<(), Halt> {
+        let Some(write) = self.next_write() else {
+            return Ok(());
+        };
+        let written = self.disk.write(write).await;
+        self.finish_write(written)?;
+        self.advance()?;
+
+        if !self.is_idle() {
+            // No other thread can take the applier that was just woken, so it must run before this task blocks again.
+            yield_to_ready_tasks().await;
+        }
+        Ok(())
     }
 
     fn awaits_retry(&self) -> bool {
@@ -581,10 +624,10 @@ impl Driver {
         let mut count = 0;
         let mut next = Some(first);
         while let Some(proposal) = next {
+            count += 1;
             // Skip proposals whose caller has given up, since they must not overwrite newer writes.
             if self.feed.pending.send_if_wanted(proposal.id) {
                 bytes += proposal.data.len();
-                count += 1;
                 self.propose(proposal);
             }
 
@@ -632,9 +675,7 @@ impl Driver {
         self.record_applied()?;
         self.begin_epoch();
         self.end_broken_lineage();
-        if let Some(round) = self.feed.reads.rounds.next() {
-            self.replica.read_index(round);
-        }
+        self.request_read_index();
 
         self.with_outputs(|replica, sink| replica.advance(sink))?;
         self.store_min_vote_position()?;

@@ -16,7 +16,6 @@ use super::revocations::Revocations;
 use super::unsynced::Unsynced;
 use crate::apply::ApplierCommand;
 use crate::error::Halt;
-use crate::read_barrier::BarrierScope;
 use crate::replication::Feed;
 use crate::replication::raft::peers::Peers;
 use crate::storage::ReceivedStore;
@@ -88,12 +87,7 @@ impl Outputs for OutputSink<'_> {
 
     fn may_read(&mut self, round: u64, index: u64) {
         let rounds = &mut self.feed.reads.rounds;
-        rounds.confirm_each(round, |read| match &read.scope {
-            // No unapplied entry revokes these leases. Index 0 lets their renewal pass without waiting for
-            // the applier.
-            BarrierScope::RevocationsOf(leases) if !self.revocations.contains_any(leases) => 0,
-            _ => index,
-        });
+        rounds.confirm_each(round, |read| self.revocations.index_for(&read.scope, index));
     }
 
     fn status_changed(&mut self, status: RaftStatus) {

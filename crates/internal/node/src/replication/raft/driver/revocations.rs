@@ -10,6 +10,8 @@ use prost::Message;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::log_entry;
 
+use crate::read_barrier::BarrierScope;
+
 /// A `LogEntry` without its other fields, which are skipped instead of decoded.
 #[derive(Message)]
 struct RevocationEntry {
@@ -53,7 +55,16 @@ impl Revocations {
         }
     }
 
-    pub(super) fn contains_any(&self, leases: &[i64]) -> bool {
+    /// Returns the entry that a read of this scope must wait for, given its read index.
+    pub(super) fn index_for(&self, scope: &BarrierScope, read_index: u64) -> u64 {
+        match scope {
+            // No unapplied entry revokes these leases, so their renewal needn't wait for the applier.
+            BarrierScope::RevocationsOf(leases) if !self.contains_any(leases) => 0,
+            _ => read_index,
+        }
+    }
+
+    fn contains_any(&self, leases: &[i64]) -> bool {
         leases.iter().any(|lease| self.by_lease.contains_key(lease))
     }
 }

@@ -10,6 +10,7 @@ use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, log_entry::Op};
 use stentor_raft::log::{Durability, Log};
 use stentor_raft::{Membership, Replica, ReplicaError, ReplicaOptions};
+use stentor_transport::TaskGroup;
 use tokio::sync::mpsc;
 
 use super::Driver;
@@ -46,9 +47,11 @@ pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replica
     let (entry_queue, entries) = mpsc::channel(MAX_QUEUED_BATCHES);
     let durable_indexes = durable_indexes_in_log(&log, view.applied().index)
         .map_err(|error| Arc::new(ReplicaError::Read(error)))?;
+    let (links, group) = TaskGroup::new();
     let peers = Arc::new(Peers::new(
         local.clone(),
         dependencies.integrity.clone(),
+        group,
         event_queue,
         entry_queue,
         durable_indexes,
@@ -117,7 +120,7 @@ pub(crate) fn join(dependencies: DriverDependencies, log: Log) -> Result<Replica
     });
     Ok(Replication {
         handle,
-        driver: driver.run(stop).boxed(),
+        driver: driver.run(links, stop).boxed(),
         applier,
         tasks,
     })

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use stentor_proto::EtcdError;
@@ -64,8 +65,15 @@ impl Backend for Peers {
             return self.members(to).await.map(Response::Members);
         }
 
+        // Until the link is open, the logs aren't compared, and this member may have forgotten a term without knowing.
+        let witness_term = if self.is_active(to) {
+            self.witness_term.load(Ordering::SeqCst)
+        } else {
+            0
+        };
         let call = PeerCall {
             sender: Some(self.context.sender(to)),
+            witness_term,
             request: Some(request),
         };
         let reply = self.client(to)?.call(call).await?.into_inner();
@@ -80,7 +88,7 @@ impl Backend for Peers {
 
     fn is_log_stalled(&self, id: u64) -> bool {
         if id == self.local.id() {
-            return self.local.progress.is_log_stalled();
+            return *self.local.progress.is_log_stalled.borrow();
         }
         self.links
             .lock()

@@ -8,6 +8,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
 use stentor_proto::storagepb::Rivals;
 use stentor_raft::{Lane, ReplicaMessage};
+use stentor_transport::GroupSpawner;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -33,6 +34,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 pub(crate) struct LinkContext {
     pub(super) local: Arc<LocalState>,
     pub(super) integrity: Arc<Integrity>,
+    /// Runs the links and their connections in the driver's task.
+    pub(super) group: GroupSpawner,
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
     /// The driver's queue for messages of [`Lane::Entries`], which it reads only while it has room for them.
@@ -60,10 +63,8 @@ impl LinkContext {
 
     /// Returns a channel to the member at `url`.
     pub(super) fn channel(&self, url: &str) -> Result<Channel, Status> {
-        self.local
-            .environment
-            .dialer
-            .channel(url, &self.local.settings)
+        let dialer = &self.local.environment.dialer;
+        dialer.channel_in(&self.group, url, &self.local.settings)
     }
 
     /// Waits for the response to a call that opens a link, with a timeout.

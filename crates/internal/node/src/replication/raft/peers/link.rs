@@ -1,4 +1,4 @@
-//! The task that sends messages to one member.
+//! Sends messages to one member. Links run in the driver's task, so they must not block.
 //!
 //! A link has a connection for each [`Lane`], and they open and close together. If heartbeats went on
 //! without a connection for entries, a leader that can't commit anything would stay in office.
@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::future::RemoteHandle;
 use parking_lot::Mutex;
 use stentor_proto::peerpb::MessagesResponse;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_raft::Lane;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tracing::{info, warn};
@@ -28,7 +28,7 @@ pub(super) struct PeerLink {
     remote: Arc<Remote>,
     control: LaneSender,
     entries: LaneSender,
-    _task: AbortOnDropHandle<()>,
+    _task: RemoteHandle<()>,
 }
 
 /// What a link and its task know about their member.
@@ -132,7 +132,7 @@ impl PeerLink {
 
         let task = LinkTask {
             remote: remote.clone(),
-            context,
+            context: context.clone(),
             to,
             control: control_queue,
             entries: entries_queue,
@@ -141,7 +141,7 @@ impl PeerLink {
             remote,
             control,
             entries,
-            _task: AbortOnDropHandle::new(tokio::spawn(task.run())),
+            _task: context.group.spawn(task.run()),
         }
     }
 

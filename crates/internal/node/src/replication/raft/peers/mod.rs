@@ -28,6 +28,7 @@ mod send_store;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -36,6 +37,7 @@ use stentor_proto::peerpb::{CompareLogsRequest, MembersResponse};
 use stentor_proto::storagepb::Rivals;
 use stentor_raft::{Lane, ReplicaMessage};
 use stentor_state::StateStore;
+use stentor_transport::GroupSpawner;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -64,6 +66,8 @@ pub(crate) struct Peers {
     /// Tasks that send a store, by receiver.
     snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
     pub(crate) rejections: Rejections,
+    /// The term that this member states as a [witness](stentor_raft::Witness) in its calls, or 0.
+    witness_term: AtomicU64,
     /// Start of the last lookup of an unknown member. One lookup serves all waiting callers, since any caller can claim
     /// to be a new member.
     last_lookup: tokio::sync::Mutex<Option<Instant>>,
@@ -74,6 +78,7 @@ impl Peers {
     pub(crate) fn new(
         local: Arc<LocalState>,
         integrity: Arc<Integrity>,
+        group: GroupSpawner,
         events: mpsc::Sender<Event>,
         entries: mpsc::Sender<Vec<ReplicaMessage>>,
         durable_indexes_in_log: BTreeMap<u64, u64>,
@@ -83,6 +88,7 @@ impl Peers {
             context: Arc::new(LinkContext {
                 local: local.clone(),
                 integrity,
+                group,
                 events,
                 entries,
                 refusals: Refusals::new(&local),
@@ -94,6 +100,7 @@ impl Peers {
             durable_indexes_in_log,
             links: Mutex::default(),
             snapshots: Mutex::default(),
+            witness_term: AtomicU64::new(0),
             last_lookup: tokio::sync::Mutex::default(),
         }
     }
@@ -154,6 +161,12 @@ impl Peers {
     /// Returns once this member learns of another rival. Cancel safe.
     pub(crate) async fn rivals_changed(&self) {
         self.context.refusals.rivals_changed().await;
+    }
+
+    /// Publishes the term that this member can state as a witness. Call it before a vote in a later term is sent.
+    pub(crate) fn set_witness_term(&self, term: Option<u64>) {
+        self.witness_term
+            .store(term.unwrap_or_default(), Ordering::SeqCst);
     }
 
     /// Returns whether there is a link to a member.

@@ -10,8 +10,11 @@ mod store_slot;
 
 use std::any::Any;
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::Arc;
 
+use async_stream::try_stream;
+use futures::stream::{BoxStream, Stream, StreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
@@ -20,10 +23,8 @@ use stentor_proto::peerpb::{
     MessagesRequest, MessagesResponse, PeerCall, PeerReply, RaftMessage, RejoinRequest,
     RejoinResponse, SendStoreRequest, SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
 };
-use stentor_raft::ReplicaMessage;
-use tokio::sync::mpsc;
-use tokio::time::sleep;
-use tokio_stream::wrappers::ReceiverStream;
+use stentor_raft::{ReplicaMessage, Witness};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,7 +36,6 @@ use super::peers::{Event, Peers, REMOVED, lineage};
 use crate::environment::KEEPALIVE;
 use crate::error::ProposeError;
 use crate::integrity::ChecksumMark;
-use crate::local_state::LogProgress;
 use crate::log_backend::Backend as _;
 use crate::node::Node;
 use crate::replication::calls;
@@ -185,6 +185,41 @@ impl PeerService {
         }
     }
 
+    /// Returns the responses to a stream of messages. Polling them receives the messages, in the task of the connection.
+    ///
+    /// The responses are keepalives, so that the sender never needs a ping. On a slow network, its ping would queue behind
+    /// its own entries, and time out.
+    fn serve_stream(
+        self,
+        from: u64,
+        their_lineage: Option<Lineage>,
+        requests: Streaming<MessagesRequest>,
+    ) -> impl Stream<Item = Result<MessagesResponse, Status>> {
+        try_stream! {
+            let mut log_stalls = self.node.local.progress.is_log_stalled.subscribe();
+            let mut receiving = pin!(async {
+                tokio::select! {
+                    biased;
+                    () = self.stop.cancelled() => Err(EtcdError::Stopped.into()),
+                    // The sender compares the logs when it connects again, and so learns of the rival too.
+                    () = self.peers.rivals_changed() => Err(Status::unavailable(HAS_RIVAL)),
+                    ended = self.receive_messages(from, their_lineage, requests) => ended,
+                }
+            });
+
+            let ended = loop {
+                tokio::select! {
+                    biased;
+                    ended = &mut receiving => break ended,
+                    _ = timeout(KEEPALIVE, log_stalls.changed()) => {}
+                }
+                let is_log_stalled = *log_stalls.borrow_and_update();
+                yield MessagesResponse { is_log_stalled };
+            };
+            ended?;
+        }
+    }
+
     /// Receives messages until the stream ends.
     async fn receive_messages(
         &self,
@@ -233,23 +268,9 @@ impl PeerService {
     }
 }
 
-/// Sends responses until the stream ends, so that the sender never needs a keepalive ping. On a slow network, its
-/// ping would queue behind its own entries, and time out.
-async fn send_keepalives(
-    progress: &LogProgress,
-    responses: &mpsc::Sender<Result<MessagesResponse, Status>>,
-) {
-    while !responses.is_closed() {
-        sleep(KEEPALIVE / 4).await;
-        let is_log_stalled = progress.is_log_stalled();
-        // If the last response is still waiting, another one adds nothing.
-        let _ = responses.try_send(Ok(MessagesResponse { is_log_stalled }));
-    }
-}
-
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type MessagesStream = ReceiverStream<Result<MessagesResponse, Status>>;
+    type MessagesStream = BoxStream<'static, Result<MessagesResponse, Status>>;
 
     async fn messages(
         &self,
@@ -260,25 +281,8 @@ impl Peer for PeerService {
         let from = self.check_sender(sender.as_ref()).await?;
         let lineage = sender.and_then(|sender| sender.lineage);
 
-        let (responses, response_stream) = mpsc::channel(1);
-        let service = self.clone();
-        // The task ends with the request stream or with the server.
-        tokio::spawn(async move {
-            let result = tokio::select! {
-                result = service.receive_messages(from, lineage, requests) => result,
-                () = service.stop.cancelled() => Err(EtcdError::Stopped.into()),
-                // The sender compares the logs when it connects again, and so learns of the rival too.
-                () = service.peers.rivals_changed() => Err(Status::unavailable(HAS_RIVAL)),
-                () = responses.closed() => Ok(()),
-                () = send_keepalives(&service.node.local.progress, &responses) => Ok(()),
-            };
-            if let Err(status) = result {
-                // The sender may be gone.
-                let _ = responses.send(Err(status)).await;
-            }
-        });
-
-        Ok(Response::new(ReceiverStream::new(response_stream)))
+        let responses = self.clone().serve_stream(from, lineage, requests);
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn snapshot(
@@ -378,8 +382,12 @@ impl Peer for PeerService {
     }
 
     async fn call(&self, request: Request<PeerCall>) -> Result<Response<PeerReply>, Status> {
-        let PeerCall { sender, request } = request.into_inner();
-        self.check_sender(sender.as_ref()).await?;
-        calls::serve(&self.node, request).await.map(Response::new)
+        let call = request.into_inner();
+        let member = self.check_sender(call.sender.as_ref()).await?;
+
+        let term = call.witness_term;
+        let witness = (term != 0).then_some(Witness { member, term });
+        let reply = calls::serve(&self.node, call.request, witness).await?;
+        Ok(Response::new(reply))
     }
 }
