@@ -65,6 +65,7 @@ async fn a_failed_sync_and_a_reboot_lose_nothing() {
     let [server] = &mut servers;
     server.restart().unwrap();
     let written = Written::to(server).await;
+    let manifest = Part::Manifest.find(&server.data_dir());
 
     // The first put gives the store something to flush, and the second finds that it has failed. A flush in the
     // background may fail sooner, so any of these calls may fail.
@@ -75,6 +76,10 @@ async fn a_failed_sync_and_a_reboot_lose_nothing() {
     let _ = maintenance.defragment(DefragmentRequest {}).await;
     let _ = kv.put(put("other", "2")).await;
     assert!(!server.ended().await.unwrap().success());
+    if Part::Manifest.find(&server.data_dir()) != manifest {
+        // A further flush was under way, for which RocksDB has begun a new manifest. All of that one is synced.
+        return assert_recovers(server, written).await;
+    }
     replace(&server.path("failed"), &server.data_dir());
 
     // Without a reboot, the unwritten end can still be read. After one, it is missing or zero.
