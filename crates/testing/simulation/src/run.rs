@@ -15,6 +15,7 @@ use crate::incidents::{Incidents, Theme};
 use crate::liveness::{Liveness, Stage};
 use crate::reached::Reached;
 use crate::rivals::RivalChecker;
+use crate::watcher::WatchRecord;
 use crate::world::{HostRole, RunSettings, SimulatedWorld};
 use crate::{member, operator, relay, rollbacks, watcher};
 
@@ -421,6 +422,8 @@ impl SimulationRun {
         for record in state.records.iter().filter(|record| record.end.is_none()) {
             let must = match check::start(record) {
                 None => "was not confirmed".to_owned(),
+                // The members that a fork has left may skip above it, and a program may pick its start from their log.
+                Some(_) if waits_for_future(record, state.log().revision) => continue,
                 Some(start) if state.lineages.of(start).base != state.in_use => {
                     "is still in another lineage".to_owned()
                 }
@@ -480,4 +483,10 @@ impl SimulationRun {
             wrong,
         }
     }
+}
+
+/// Returns whether a watcher has asked for a start after this revision, and has received nothing.
+fn waits_for_future(record: &WatchRecord, revision: i64) -> bool {
+    let first = record.options.start.first();
+    first.is_some_and(|first| first > revision) && record.items.is_empty()
 }
