@@ -82,6 +82,8 @@ pub(crate) struct Incidents {
     /// No incident begins after this time.
     until: Duration,
     steps: VecDeque<IncidentStep>,
+    /// The hosts of the voters when the last incident was planned. On a journal, all hosts.
+    voters: Vec<usize>,
     next_at: Duration,
     /// Start of the current incident.
     begun: Option<Duration>,
@@ -114,6 +116,7 @@ impl Incidents {
             theme,
             until,
             steps: VecDeque::new(),
+            voters: (0..hosts).collect(),
             begun: None,
             needs_operator: false,
             backups: Vec::new(),
@@ -219,6 +222,7 @@ impl Incidents {
             .settled_voters()
             .filter(|_| !self.backups.is_empty())?;
         self.random.shuffle(&mut voters);
+        self.voters.clone_from(&voters);
         // Members must not forget in a crash that the others have started.
         state
             .hosts
@@ -546,9 +550,10 @@ impl Incidents {
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
             Harm::Foreign(_) => {
-                let others = (0..)
-                    .zip(&state.hosts)
-                    .filter(|(at, other)| *at != host && other.has_served_as_member());
+                // With the directory of a member that was removed and hasn't noticed, the host would rightly exit for good.
+                let others = (0..).zip(&state.hosts).filter(|(at, other)| {
+                    *at != host && self.voters.contains(at) && other.has_served_as_member()
+                });
                 let others: Vec<_> = others.map(|(_, other)| other.disks.clone()).collect();
                 self.random.pick(&others).cloned().unwrap_or_default()
             }
