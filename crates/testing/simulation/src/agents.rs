@@ -44,7 +44,9 @@ impl ResumingAgent {
     pub(crate) fn check(&self, lineages: &Lineages) -> Result<(), String> {
         let log = lineages.of(self.start);
         for seen in self.ledger.all() {
-            if lineages.number(seen.next() - 1) > lineages.number(self.start) {
+            // The revision before the start may be a skipped one, which an abandoned fork has too.
+            let last = (seen.next() - 1).max(self.start);
+            if lineages.number(last) > lineages.number(self.start) {
                 return Err(format!(
                     "{:?} has continued in another lineage",
                     seen.request
