@@ -21,6 +21,13 @@ pub struct Witness {
     pub term: u64,
 }
 
+impl Witness {
+    /// Returns the witness that a request of `member` names. A member that can't be a witness sends the term 0.
+    pub fn from_request(member: u64, term: u64) -> Option<Witness> {
+        (term != 0).then_some(Witness { member, term })
+    }
+}
+
 impl Replica {
     /// Requests a read index: once that entry is applied, all reads that have arrived so far are linearizable. The
     /// request is lost if there is no leader or the leader changes, and must then be repeated in a new round. A new
@@ -78,14 +85,14 @@ impl Replica {
     /// another member leads. The sender repeats it if needed.
     pub(super) fn step_read_request(&mut self, mut message: ReplicaMessage) {
         let member = message.from();
-        let term = message.0.log_term;
+        let witness = Witness::from_request(member, message.0.log_term);
 
         if self.is_leader()
             && let Some(entry) = message.0.take_entries().into_iter().next()
         {
             let request = ReadRequest {
                 context: entry.data,
-                witness: (term != 0).then_some(Witness { member, term }),
+                witness,
             };
             self.read_rounds.add(member, request);
         }

@@ -385,8 +385,7 @@ impl Peer for PeerService {
         let call = request.into_inner();
         let member = self.check_sender(call.sender.as_ref()).await?;
 
-        let term = call.witness_term;
-        let witness = (term != 0).then_some(Witness { member, term });
+        let witness = Witness::from_request(member, call.witness_term);
         let reply = calls::serve(&self.node, call.request, witness).await?;
         Ok(Response::new(reply))
     }
