@@ -36,7 +36,7 @@ pub(crate) enum BarrierScope {
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) scope: BarrierScope,
-    /// The member on whose behalf the read is made, if it can help to confirm the leader.
+    /// The follower that has forwarded the call. Its term may spare the leader a round of heartbeats.
     pub(crate) witness: Option<Witness>,
     passed: oneshot::Sender<()>,
 }

@@ -1,4 +1,5 @@
-//! How many messages in a row a call needs, counted in the time that it takes between distant members.
+//! Counts the messages between members that a call waits for. Each message takes a fixed, simulated time, so the
+//! duration of a call shows their number.
 
 use std::time::Duration;
 

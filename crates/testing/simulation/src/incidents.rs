@@ -550,7 +550,7 @@ impl Incidents {
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
             Harm::Foreign(_) => {
-                // With the directory of a member that was removed and hasn't noticed, the host would rightly exit for good.
+                // Copy only from voters. A host that got the directory of a removed member would exit, and never recover.
                 let others = (0..).zip(&state.hosts).filter(|(at, other)| {
                     *at != host && self.voters.contains(at) && other.has_served_as_member()
                 });

@@ -17,7 +17,7 @@ use super::{Outputs, Replica, ReplicaMessage, send};
 pub struct Witness {
     /// Id of the member.
     pub member: u64,
-    /// Its [`Replica::witness_term`].
+    /// The term that the member was in when it sent its request; see [`Replica::witness_term`].
     pub term: u64,
 }
 
@@ -60,7 +60,8 @@ impl Replica {
         is_intact.then(|| self.term())
     }
 
-    /// Returns the read index, if this member leads and needs nobody but the witness to confirm that.
+    /// Returns the read index, if this member leads and forms a majority with the witness. Returns `None` if the read
+    /// needs a round of heartbeats.
     pub fn read_index_with(&self, witness: Witness) -> Option<u64> {
         let voters = &self.membership().voters;
         let is_majority = witness.member != self.id
@@ -129,7 +130,8 @@ impl Replica {
         self.step_library(response);
     }
 
-    /// Makes read rounds ask all members, beginning with the current one, since those that they ask may not be enough.
+    /// Makes the current read round and later ones ask all members. Call this when the fastest voters may no longer be a
+    /// reachable majority.
     pub(super) fn widen_read_rounds(&mut self) {
         if self.read_rounds.ask_all() {
             self.node.ping();

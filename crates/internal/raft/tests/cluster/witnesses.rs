@@ -24,7 +24,7 @@ pub(crate) struct Witnesses {
     by_round: BTreeMap<u64, Asker>,
     /// Number of responses to heartbeats that each member has received.
     heartbeat_responses: BTreeMap<u64, u64>,
-    /// That number when a request first arrived, by receiver and round.
+    /// The receiver's number of `heartbeat_responses` when a read request first arrived, by receiver and round.
     at_arrival: BTreeMap<(u64, u64), u64>,
 }
 

@@ -77,7 +77,7 @@ async fn a_failed_sync_and_a_reboot_lose_nothing() {
     let _ = kv.put(put("other", "2")).await;
     assert!(!server.ended().await.unwrap().success());
     if Part::Manifest.find(&server.data_dir()) != manifest {
-        // A further flush was under way, for which RocksDB has begun a new manifest. All of that one is synced.
+        // RocksDB sometimes begins a new manifest after the failure. That file is fully synced, so it has no end to lose.
         return assert_recovers(server, written).await;
     }
     replace(&server.path("failed"), &server.data_dir());

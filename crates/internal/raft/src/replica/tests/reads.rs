@@ -153,7 +153,7 @@ fn a_deposed_leader_confirms_no_read_of_a_member_that_has_elected_its_successor(
     assert_eq!(deposed.role(), Role::Leader);
 }
 
-/// Creates a cluster of three whose leader has finished a round, to which member 3 responded first.
+/// Creates a cluster of three after one read round. Member 3 was the first to respond in that round.
 fn after_a_round() -> Cluster {
     let mut cluster = Cluster::with_leader(3);
     cluster[1].replica.read_index(1);

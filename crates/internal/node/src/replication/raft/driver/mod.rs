@@ -530,8 +530,8 @@ impl Driver {
         Some(write)
     }
 
-    /// Writes a lone proposal of the only member, whose driver has nothing else to do meanwhile. With a further task,
-    /// the runtime would wake a second thread for each put: see docs/design/decisions/0006.
+    /// Writes the log in the driver's own task. A single server can afford that, since it sends no heartbeats. A separate
+    /// task would make the runtime wake a second thread for each put: see docs/design/decisions/0006.
     async fn write_in_this_task(&mut self) -> Result<(), Halt> {
         let Some(write) = self.next_write() else {
             return Ok(());

@@ -65,7 +65,8 @@ impl Backend for Peers {
             return self.members(to).await.map(Response::Members);
         }
 
-        // Until the link is open, the logs aren't compared, and this member may have forgotten a term without knowing.
+        // A member that runs on an older copy of its data has forgotten terms. It finds that out when a link opens and
+        // the logs are compared, so it must not be a witness before then.
         let witness_term = if self.is_active(to) {
             self.witness_term.load(Ordering::SeqCst)
         } else {
