@@ -62,6 +62,12 @@ pub trait Extension: Clone + Send + Sync + 'static {
     fn skips(&self) -> &Skips {
         &skips::NONE
     }
+
+    /// Returns whether the history of a [replacement](crate::Store::replace) begins with all of the history of the
+    /// content that it replaces. By default, that is assumed.
+    fn continues(_replacement: &Published<Self>, _replaced: &Published<Self>) -> bool {
+        true
+    }
 }
 
 /// No extension: keys can be attached to any lease.

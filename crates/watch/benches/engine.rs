@@ -94,6 +94,7 @@ fn commit(revision: i64) -> Commit {
         skipped_to: Revision::ZERO,
         oldest_known_revision: Revision::ZERO,
         is_replacement: false,
+        is_rewrite: false,
         large_deletes: Vec::new(),
     }
 }

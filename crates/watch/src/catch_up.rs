@@ -64,6 +64,8 @@ pub(crate) struct MissedRevisions {
     pub(crate) to: Revision,
     strategy: ReadStrategy,
     phase: CatchUpPhase,
+    /// The value of [`Hub::rewrites`] before the read.
+    rewrites: i64,
 }
 
 /// The result of a lookup.
@@ -96,6 +98,7 @@ pub(crate) fn from_memory(
             to,
             strategy: *strategy,
             phase,
+            rewrites: hub.rewrites(),
         });
     };
 
@@ -314,7 +317,7 @@ impl MissedRevisions {
         let chunk = builder.finish(to).sparse(self.span.clone());
         let chunk = Arc::new(chunk.with_next_changes(ids));
         if chunk.bytes() >= MIN_CACHED_BYTES || self.options.prev_kv() {
-            hub.chunk_cache.insert(chunk.clone());
+            hub.cache_chunk(chunk.clone(), self.rewrites);
         }
         Ok(LookupOutcome::Found(chunk))
     }
@@ -376,7 +379,7 @@ impl MissedRevisions {
             EventOrigin::Kept { .. } | EventOrigin::Remains => chunk.sparse(self.span.clone()),
         });
 
-        hub.chunk_cache.insert(chunk.clone());
+        hub.cache_chunk(chunk.clone(), self.rewrites);
         Ok(chunk)
     }
 }

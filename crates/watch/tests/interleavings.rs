@@ -71,6 +71,7 @@ fn commits() -> Vec<Commit> {
             skipped_to: Revision::ZERO,
             oldest_known_revision: Revision::ZERO,
             is_replacement: false,
+            is_rewrite: false,
             large_deletes: Vec::new(),
         });
     }
@@ -167,6 +168,7 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
             skipped_to: Revision::ZERO,
             oldest_known_revision: Revision::ZERO,
             is_replacement: true,
+            is_rewrite: false,
             large_deletes: Vec::new(),
         },
     );

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
-use stentor_mvcc::{Error, Extension, LeaseId, Skips};
+use stentor_mvcc::{Error, Extension, LeaseId, Published, Skips};
 use stentor_proto::storagepb::{
     ClockJumps, EpochsRecord, ForkRecord, FreezeRecord, JournalCursor, LineageRecord, Origin,
     Predecessor,
@@ -139,6 +139,15 @@ impl Extension for Tables {
 
     fn skips(&self) -> &Skips {
         &self.epochs.skips
+    }
+
+    fn continues(replacement: &Published<Tables>, replaced: &Published<Tables>) -> bool {
+        let revision = replaced.view.revision();
+        let epoch = replaced.extension.epoch_of(revision);
+
+        // Before its first epoch, a history can be compared only by its length.
+        replacement.view.revision() >= revision
+            && (epoch == 0 || replacement.extension.epoch_of(revision) == epoch)
     }
 }
 

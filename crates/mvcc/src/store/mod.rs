@@ -439,6 +439,7 @@ impl<E: Extension> Store<E> {
                 skipped_to,
                 oldest_known_revision: group.oldest_known_revision,
                 is_replacement: false,
+                is_rewrite: false,
                 large_deletes,
             });
         }
@@ -536,6 +537,7 @@ impl<E: Extension> Store<E> {
             skipped_to: view.skips().newest(),
             oldest_known_revision: view.state().discarded.oldest_known_revision,
             is_replacement: true,
+            is_rewrite: !E::continues(&opened.published, &self.published.load()),
             large_deletes: Vec::new(),
         };
 

@@ -22,6 +22,9 @@ pub struct Commit {
     pub oldest_known_revision: Revision,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
+    /// True if the content was replaced by one that doesn't [continue](crate::Extension::continues) it. Earlier commits
+    /// then belong to a history that the store no longer has.
+    pub is_rewrite: bool,
     /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records`
     /// lacks these tombstones, so unless this list is empty, an observer has to read the changes from
     /// [history](crate::View::history).

@@ -71,7 +71,7 @@ impl RecentCommits {
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let newest = self.newest;
         let first = self.first_complete_revision(commit);
-        let continuity = if first == newest.next() {
+        let continuity = if first == newest.next() && !commit.is_rewrite {
             Continuity::Directly
         } else {
             self.forget_up_to(first.previous());

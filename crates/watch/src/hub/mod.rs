@@ -122,6 +122,8 @@ pub struct Hub {
     compacted: AtomicI64,
     /// [`Commit::skipped_to`] of the newest commit. It changes before `announced` does.
     skipped_to: AtomicRevision,
+    /// Number of commits that have [rewritten](Commit::is_rewrite) history. It changes before `announced` does.
+    rewrites: AtomicI64,
     /// The tips at the last two calls of [`Hub::begin_sample`], the older one first.
     sampled_tips: Mutex<Option<[Revision; 2]>>,
     scheduled_wakes: ScheduledWakes,
@@ -205,6 +207,7 @@ impl Hub {
             tip: AtomicRevision::new(tip.revision),
             compacted: AtomicI64::new(tip.compacted.map_or(-1, Revision::get)),
             skipped_to: AtomicRevision::new(Revision::ZERO),
+            rewrites: AtomicI64::new(0),
             sampled_tips: Mutex::default(),
             scheduled_wakes: ScheduledWakes::default(),
             wakes: WakeQueue::default(),
@@ -232,6 +235,11 @@ impl Hub {
     /// Returns a revision that changes with each skip, before [`Hub::revision`] does.
     pub(crate) fn skipped_to(&self) -> Revision {
         self.skipped_to.load()
+    }
+
+    /// Returns a number that changes whenever history is rewritten, before [`Hub::revision`] does.
+    pub(crate) fn rewrites(&self) -> i64 {
+        self.rewrites.load(Ordering::SeqCst)
     }
 
     /// Returns the revisions that the store has jumped over.
@@ -489,9 +497,20 @@ impl Hub {
             return Some(chunk);
         }
 
+        let rewrites = self.rewrites();
         let chunk = self.merge_commits(revision)?;
-        self.chunk_cache.insert(chunk.clone());
+        self.cache_chunk(chunk.clone(), rewrites);
         Some(chunk)
+    }
+
+    /// Caches a chunk, unless it may belong to a history that was rewritten. `rewrites` is the value of
+    /// [`Hub::rewrites`] before the chunk was read.
+    pub(crate) fn cache_chunk(&self, chunk: Arc<HistoryChunk>, rewrites: i64) {
+        // The writer holds this lock while it empties the cache and counts the rewrite.
+        let _recent = self.recent.read();
+        if self.rewrites() == rewrites {
+            self.chunk_cache.insert(chunk);
+        }
     }
 
     /// Merges recent commits from `revision` on into a new chunk that is not cached.
@@ -671,6 +690,10 @@ impl Observer for Hub {
         let mut recent = self.recent.write();
         let order = recent.check_order(commit);
         let continuity = recent.push(commit);
+        if commit.is_rewrite {
+            self.chunk_cache.clear();
+            self.rewrites.fetch_add(1, Ordering::SeqCst);
+        }
         drop(recent);
         if order.is_err() {
             self.end_streams();
@@ -940,6 +963,7 @@ mod tests {
             skipped_to: Revision::ZERO,
             oldest_known_revision: Revision::ZERO,
             is_replacement: false,
+            is_rewrite: false,
             large_deletes: Vec::new(),
         };
         planned::expect("was committed after", || hub.committed(&commit));

@@ -71,6 +71,8 @@ pub(crate) struct Core {
     tip: StoreRevisions,
     /// The [`Hub::skipped_to`] for which the watchers were last checked.
     skipped_to: Revision,
+    /// The value of [`Hub::rewrites`] when the stream was opened.
+    rewrites: i64,
     pub(super) usage: StreamUsage,
     /// Version of the permissions against which all watchers were last checked.
     permissions_version: u64,
@@ -109,6 +111,7 @@ impl Core {
             output: ResponseOutput::default(),
             tip,
             skipped_to: hub.skipped_to(),
+            rewrites: hub.rewrites(),
             usage: StreamUsage::new(hub),
         }
     }
@@ -520,8 +523,9 @@ impl Core {
             return Err(Stop::Failed(error));
         }
 
-        // 3. Cancellations. The tip is read first, so that the permissions are at least as new as the events.
+        // 3. Cancellations. The tip is read first, so that what the checks see is at least as new as the events.
         let tip = self.hub.revisions();
+        self.ensure_same_history()?;
         match self.cancel_forbidden(shared, tip, permitted_up_to) {
             Poll::Pending => return Ok(StepOutcome::Idle),
             Poll::Ready(StepOutcome::Worked) => return Ok(StepOutcome::Worked),
@@ -595,6 +599,14 @@ impl Core {
         }
         if self.watchers.is_damaged() || shared.integrity.is_violated() {
             return Err(Stop::Failed(StreamError::Internal));
+        }
+        self.ensure_same_history()
+    }
+
+    /// Returns an error if the store has lost changes that the watchers may have received.
+    fn ensure_same_history(&self) -> Result<(), Stop> {
+        if self.hub.rewrites() != self.rewrites {
+            return Err(Stop::Failed(StreamError::Rewritten));
         }
         Ok(())
     }

@@ -186,6 +186,10 @@ pub enum StreamError {
     /// The [`RelaySource`] was replaced, or no longer accepts the credentials of the stream.
     #[error("the source can't continue this watch stream, resume with a new one")]
     Source,
+    /// The store was replaced by one with [another history](stentor_mvcc::Commit::is_rewrite). When the client resumes,
+    /// it learns whether it has seen changes that are lost.
+    #[error("this member has received a store with another history, resume with a new stream")]
+    Rewritten,
 }
 
 /// Reason why a stream can't send the next response.

@@ -686,6 +686,7 @@ fn a_synced_watcher_passes_revisions_without_changes_after_an_older_store() {
         skipped_to: Revision::ZERO,
         oldest_known_revision: Revision::ZERO,
         is_replacement: false,
+        is_rewrite: false,
         large_deletes: Vec::new(),
     });
     assert!(event_revisions(&mut stream).is_empty());
@@ -880,6 +881,7 @@ fn install_snapshot(hub: &Hub, revision: i64) {
         skipped_to: Revision::ZERO,
         oldest_known_revision: Revision::ZERO,
         is_replacement: true,
+        is_rewrite: false,
         large_deletes: Vec::new(),
     });
 }

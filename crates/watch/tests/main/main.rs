@@ -21,5 +21,6 @@ mod delivery;
 mod known_bugs;
 mod large_revisions;
 mod reads;
+mod rewrites;
 mod scale;
 mod source;

@@ -5,6 +5,7 @@
 mod auth;
 mod damage;
 mod relays;
+mod rewrites;
 mod snapshots;
 mod tables;
 #[cfg(debug_assertions)]

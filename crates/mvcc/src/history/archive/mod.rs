@@ -20,8 +20,8 @@ mod writer;
 
 use std::mem;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{FairMutex, Mutex, RwLock};
@@ -154,6 +154,8 @@ pub struct Archive {
 #[derive(Default)]
 struct ArchiveWork {
     writer: Option<ArchiveWriter>,
+    /// The engine of the store whose history the open archive is known to share. A received store has another.
+    matched_engine: Option<Weak<dyn Engine>>,
     has_caught_up: bool,
     failing_since: Option<Duration>,
     /// When an archive was last set aside, unless all of them were removed since.
@@ -364,8 +366,15 @@ impl Archive {
         };
         let view = store.view();
         let extent = writer.extent;
-        match self.continuity(extent, &view, store_id)? {
-            Continuity::Continued => {}
+        let engine = Arc::downgrade(&view.state().engine);
+        let is_matched = work
+            .matched_engine
+            .as_ref()
+            .is_some_and(|matched| matched.ptr_eq(&engine));
+        // Checking the seal reads history, so do it once for each engine.
+        let seal = extent.seal.filter(|_| !is_matched);
+        match self.continuity(Extent { seal, ..extent }, &view, store_id)? {
+            Continuity::Continued => work.matched_engine = Some(engine),
             Continuity::Ahead if !work.has_caught_up => return Ok(ArchiveStep::Ahead),
             Continuity::Ahead => return self.discard(work, extent, SetAsideReason::Abandoned, now),
             Continuity::Broken(reason) => return self.discard(work, extent, reason, now),
@@ -445,11 +454,8 @@ impl Archive {
         }
 
         // The seal is the store's revision and history checksum at the last copy. If the store's checksum at that
-        // revision is different now, its history has diverged. An archive that is open to readers has already passed
-        // this check.
-        if let Some(seal) = extent.seal
-            && !self.is_open_to_readers()
-        {
+        // revision is different now, its history has diverged.
+        if let Some(seal) = extent.seal {
             if seal.revision > view.revision() {
                 return Ok(Continuity::Ahead);
             }
@@ -527,6 +533,7 @@ impl Archive {
 
     fn close(&self, work: &mut ArchiveWork) {
         work.writer = None;
+        work.matched_engine = None;
         *self.engine.write() = None;
         self.is_damaged.store(false, Ordering::Relaxed);
     }

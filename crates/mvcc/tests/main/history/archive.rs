@@ -237,20 +237,46 @@ fn an_archive_is_read_only_by_a_store_that_has_had_its_history() {
     }
 }
 
+/// Replaces the store of `receiver` by a snapshot of the store of `sender`.
+fn receive(receiver: &Fixture, sender: &Fixture) {
+    let mut snapshot = sender.store.snapshot("").unwrap();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
+        bytes.extend(chunk);
+    }
+
+    let engine = MemoryEngine::default();
+    restore(&mut &bytes[..], &engine, &Default::default()).unwrap();
+    receiver.store.replace(Arc::new(engine)).unwrap();
+}
+
+#[test]
+fn a_received_store_continues_the_archive_only_if_it_has_had_its_history() {
+    for (first_value, is_continued) in [(0, true), (9, false)] {
+        let (receiver, sender) = (with_history(), Fixture::new(UNLIMITED));
+        sender.put("k", [first_value]);
+        for n in 1..15 {
+            sender.put("k", [n]);
+        }
+
+        receive(&receiver, &sender);
+        receiver.settle().unwrap();
+        assert_eq!(receiver.archive_disk.count_set_aside() == 0, is_continued);
+        let first = receiver.read(|timeline| timeline.versions(b"k", revision(2), 1));
+        assert_eq!(
+            first.unwrap().items[0].pair().unwrap().value,
+            [first_value][..]
+        );
+    }
+}
+
 #[test]
 fn a_received_store_with_a_gap_restarts_the_archive() {
     let (behind, leader) = (with_history(), with_history());
     leader.put("k", "a");
     let compacted = leader.put("k", "b");
     leader.compact();
-    let engine = MemoryEngine::default();
-    let mut snapshot = leader.store.snapshot("").unwrap();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
-        bytes.extend(chunk);
-    }
-    restore(&mut &bytes[..], &engine, &Default::default()).unwrap();
-    behind.store.replace(Arc::new(engine)).unwrap();
+    receive(&behind, &leader);
     assert_eq!(behind.oldest(), compacted);
     assert_eq!(
         behind.step().unwrap(),
