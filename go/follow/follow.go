@@ -5,7 +5,6 @@ import (
 	"errors"
 	"iter"
 	"log/slog"
-	"reflect"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -26,11 +25,10 @@ var (
 	ErrEmptyRange = errors.New("the range can't contain any key")
 
 	// ErrWrappedClient means that the client's KV or Watcher was replaced, for
-	// example with the package namespace, or that the client has no connection.
-	// This package uses the connection directly, so it would bypass a namespace
-	// and follow the wrong keys.
-	ErrWrappedClient = errors.New("the client is wrapped: pass it as clientv3.New returned it, " +
-		"keep wrappers of its KV and Watcher in variables of their own, and put any namespace into the keys")
+	// example with the package namespace, and that the option [Namespace] is missing.
+	// This package uses the connection directly, so it would follow the wrong keys.
+	// A client that has no connection gets this error even with the option.
+	ErrWrappedClient = errors.New("the client is wrapped")
 
 	// ErrClientClosed means that the client was closed.
 	ErrClientClosed = errors.New("the client is closed")
@@ -67,6 +65,8 @@ type settings struct {
 	position               string
 	logger                 *slog.Logger
 	acceptsReplacedCluster bool
+	namespace              namespace
+	hasNamespace           bool
 }
 
 // Resume continues after a position that the program has saved from a [Synced],
@@ -91,7 +91,8 @@ func AcceptReplacedCluster() Option {
 	return func(s *settings) { s.acceptsReplacedCluster = true }
 }
 
-// Logger sets the logger for faults. The default is [slog.Default].
+// Logger sets the logger for faults, and for values that a copy can't decode. The
+// default is [slog.Default].
 func Logger(logger *slog.Logger) Option {
 	return func(s *settings) { s.logger = logger }
 }
@@ -111,14 +112,6 @@ func updates(ctx context.Context, client *clientv3.Client, keys keyRange, option
 			yield(nil, err)
 		}
 	}
-}
-
-// isPlain reports whether the client is as clientv3.New has returned it. There
-// is no telling what an unknown wrapper does to keys, so all are refused.
-func isPlain(client *clientv3.Client) bool {
-	return client.ActiveConnection() != nil &&
-		reflect.TypeOf(client.KV) == reflect.TypeOf(clientv3.NewKVFromKVClient(nil, nil)) &&
-		reflect.TypeOf(client.Watcher) == reflect.TypeOf(clientv3.NewWatchFromWatchClient(nil, nil))
 }
 
 const (

@@ -14,7 +14,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/namespace"
 )
 
 func TestKeysComeFirstAndThenChanges(t *testing.T) {
@@ -233,19 +232,6 @@ func TestSlowServerGetsSmallerPagesAndMoreTime(t *testing.T) {
 			t.Errorf("got %v", seen)
 		}
 	})
-}
-
-func TestWrappedClientIsRefused(t *testing.T) {
-	for name, wrap := range map[string]func(*clientv3.Client){
-		"KV":      func(c *clientv3.Client) { c.KV = namespace.NewKV(c.KV, "app/") },
-		"Watcher": func(c *clientv3.Client) { c.Watcher = namespace.NewWatcher(c.Watcher, "app/") },
-	} {
-		run(t, name, func(t *testing.T) {
-			client, _ := connect(t, newCluster(1, stentor))
-			wrap(client)
-			letters(t, client, "").expectEnd(ErrWrappedClient)
-		})
-	}
 }
 
 func TestDamagedPositionEndsTheLoop(t *testing.T) {

@@ -43,6 +43,8 @@ type follower struct {
 	yield  func(Update, error) bool
 
 	acceptsReplacedCluster bool
+	// The follower has the keys of the store. Only emit removes the namespace.
+	namespace namespace
 
 	position   position
 	listing    listing
@@ -69,12 +71,17 @@ type trouble struct {
 }
 
 func newFollower(client *clientv3.Client, keys keyRange, s settings, yield func(Update, error) bool) (*follower, error) {
-	if !isPlain(client) {
-		return nil, fmt.Errorf("follow: %w", ErrWrappedClient)
+	if client.ActiveConnection() == nil {
+		return nil, fmt.Errorf("follow: %w, and has no connection. Pass a client from clientv3.New", ErrWrappedClient)
+	}
+	if isWrapped(client) && !s.hasNamespace {
+		return nil, fmt.Errorf("follow: %w. Pass follow.Namespace with the prefix that its KV and Watcher "+
+			"add to keys, or with the empty string if they add none", ErrWrappedClient)
 	}
 	if keys.isEmpty() {
 		return nil, fmt.Errorf("follow %q: %w", keys.start, ErrEmptyRange)
 	}
+	keys = s.namespace.inStore(keys)
 	position, err := parsePosition(s.position, keys)
 	if err != nil {
 		return nil, fmt.Errorf("follow %q: %w", keys.start, err)
@@ -85,6 +92,7 @@ func newFollower(client *clientv3.Client, keys keyRange, s settings, yield func(
 		logger:                 cmp.Or(s.logger, slog.Default()).With("key", keys.start),
 		yield:                  yield,
 		acceptsReplacedCluster: s.acceptsReplacedCluster,
+		namespace:              s.namespace,
 		position:               position,
 		neighbours:             neighbours{},
 		staleSince:             time.Now(),
@@ -202,6 +210,7 @@ func (f *follower) emit(ctx context.Context, update Update) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	f.namespace.strip(update)
 	if !f.yield(update, nil) {
 		return errStopped
 	}
