@@ -28,6 +28,10 @@
 //
 //	services := follow.NewCopy(follow.Prefix(ctx, client, "/services/"))
 //
+// [NewCopyOf] makes a copy with values of your own type. A copy can also tell which
+// keys have changed ([CopyOf.Subscribe]), wait for your own write ([CopyOf.WaitFor]),
+// and answer a readiness check ([Status.Ready]).
+//
 // # Faults
 //
 // A loop outlasts broken connections, elections, outages and a missing

@@ -70,7 +70,7 @@ type cluster struct {
 	// breaks counts the calls of breakStreams.
 	breaks int
 
-	logins, streams, watchers, scans, epochCalls int
+	logins, streams, watchers, scans, epochCalls, progressRequests int
 }
 
 type fakeEpoch struct {
@@ -507,6 +507,7 @@ func (s *fakeStream) answer(request *pb.WatchRequest) []*pb.WatchResponse {
 		s.held = append(s.held, response)
 		return nil
 	default:
+		s.progressRequests++
 		s.wantsProgress = true
 		return nil
 	}

@@ -47,7 +47,7 @@ func TestRangesHaveTheirKeys(t *testing.T) {
 
 func TestSyncedWaitsForTheEndOfABacklog(t *testing.T) {
 	// Only a trusted answer to a request for progress may move the position.
-	for version, synced := range map[string]string{stentor: "synced 6", etcd: "synced 6", oldEtcd: "synced 5"} {
+	for version, reached := range map[string]int64{stentor: 6, etcd: 6, oldEtcd: 5} {
 		run(t, version, func(t *testing.T) {
 			c := newCluster(1, version, "a=1")
 			saved := positionIn(t, c)
@@ -57,9 +57,11 @@ func TestSyncedWaitsForTheEndOfABacklog(t *testing.T) {
 			l := letters(t, client, saved)
 			l.expect("b=1", "-a", "checkpoint 4")
 			checkpoint := l.position
-			l.expect("c=1", "checkpoint 5", synced)
+			if got := l.expect("c=1", "checkpoint 5", "synced 6").(Synced).position.revision; got != reached {
+				t.Errorf("the position is at revision %d", got)
+			}
 			l.stop()
-			letters(t, client, checkpoint).expect("c=1", "checkpoint 5", synced)
+			letters(t, client, checkpoint).expect("c=1", "checkpoint 5", "synced 6")
 
 			if scans := c.count(&c.scans); (scans > 0) != (version == oldEtcd) {
 				t.Errorf("the range was scanned %d times", scans)

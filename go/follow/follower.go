@@ -41,6 +41,7 @@ type follower struct {
 	client *clientv3.Client
 	logger *slog.Logger
 	yield  func(Update, error) bool
+	nudges nudges
 
 	acceptsReplacedCluster bool
 	// The follower has the keys of the store. Only emit removes the namespace.
@@ -91,6 +92,7 @@ func newFollower(client *clientv3.Client, keys keyRange, s settings, yield func(
 		client:                 client,
 		logger:                 cmp.Or(s.logger, slog.Default()).With("key", keys.start),
 		yield:                  yield,
+		nudges:                 make(nudges, 1),
 		acceptsReplacedCluster: s.acceptsReplacedCluster,
 		namespace:              s.namespace,
 		position:               position,

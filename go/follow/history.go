@@ -132,28 +132,24 @@ func (f *follower) readKey(ctx context.Context, key []byte, revision int64) (kv 
 	return kv, response.Header, nil
 }
 
-// isUnchangedUntil reports whether the range has the same pairs at a revision as
-// at the position. It does if it has as many, and none of them is newer.
-func (f *follower) isUnchangedUntil(ctx context.Context, revision int64) (bool, error) {
-	start, end := []byte(f.position.keys.start), []byte(f.position.keys.end)
-	before, err := f.read(ctx, &pb.RangeRequest{Key: start, RangeEnd: end, Revision: f.position.revision, CountOnly: true})
+// compareWithPresent returns the store's revision, and whether the range has the same
+// pairs there as at the position. It does if it has as many, and none of them is newer.
+func (f *follower) compareWithPresent(ctx context.Context) (present int64, isUnchanged bool, err error) {
+	request := f.position.keys.rangeRequest(f.position.revision)
+	request.CountOnly = true
+	before, err := f.read(ctx, request)
 	if err != nil {
-		return false, err
+		return 0, false, err
 	}
 
 	// The count of a response ignores the filter and the limit.
-	newer, err := f.read(ctx, &pb.RangeRequest{
-		Key:            start,
-		RangeEnd:       end,
-		Revision:       revision,
-		MinModRevision: f.position.revision + 1,
-		KeysOnly:       true,
-		Limit:          1,
-	})
+	request = f.position.keys.rangeRequest(0)
+	request.MinModRevision, request.KeysOnly, request.Limit = f.position.revision+1, true, 1
+	newer, err := f.read(ctx, request)
 	if err != nil {
-		return false, err
+		return 0, false, err
 	}
-	return newer.Count == before.Count && len(newer.Kvs) == 0, nil
+	return newer.Header.GetRevision(), newer.Count == before.Count && len(newer.Kvs) == 0, nil
 }
 
 // moveTo makes another cluster the follower's own if it continues the follower's

@@ -52,7 +52,7 @@ func (f *follower) list(ctx context.Context) error {
 	}
 
 	f.position.finishList(list.revision, list.epoch)
-	return f.emitSynced(ctx)
+	return f.emitSynced(ctx, list.revision)
 }
 
 // readPage adds a page to the listing, and reports whether more keys remain.

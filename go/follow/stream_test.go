@@ -206,7 +206,7 @@ func TestProgressFromBeforeAWatcherIsNotItsProgress(t *testing.T) {
 			}
 		})
 		t.Cleanup(func() { time.Sleep(time.Second) })
-		letters(t, client, saved).expect("a=1", "checkpoint 2", "synced 2")
+		letters(t, client, saved).expect("a=1", "checkpoint 2", "synced 4")
 	})
 }
 

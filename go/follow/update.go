@@ -1,6 +1,7 @@
 package follow
 
 import (
+	"log/slog"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -44,6 +45,9 @@ type Synced struct {
 	Revision int64
 
 	position *position
+	// A copy has nothing but the updates, so they bring it these of the follower.
+	logger *slog.Logger
+	nudges nudges
 }
 
 // Position returns the text to pass to [Resume] at the next start. Save it

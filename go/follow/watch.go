@@ -2,6 +2,7 @@ package follow
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -11,9 +12,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// These times are guesses. A follower that is catching up asks for progress
-// after firstLull without a response, and then at growing intervals. After
-// longLull, it also makes expensive reads.
+// These times are guesses. A follower that is catching up, or that somebody waits
+// for, asks for progress after firstLull, and then at growing intervals. After
+// longLull without an answer, it also makes expensive reads.
 const (
 	firstLull = 10 * time.Millisecond
 	longLull  = time.Second
@@ -114,12 +115,13 @@ func (f *follower) checkResponse(response *pb.WatchResponse) error {
 
 // deliverNext waits for the watcher's next response, and delivers it.
 func (f *follower) deliverNext(ctx context.Context, w *watcher) error {
+	var unansweredSince time.Time
 	for lull := firstLull; ; lull = min(2*lull, progressInterval) {
-		var timeout <-chan time.Time
+		var askDue <-chan time.Time = f.nudges
 		if f.isCatchingUp() {
-			timeout = time.After(lull)
+			askDue = time.After(lull)
 		}
-		response, err := w.receive(ctx, timeout)
+		response, err := w.receive(ctx, askDue)
 		if err == nil {
 			return f.deliver(ctx, response)
 		}
@@ -128,18 +130,24 @@ func (f *follower) deliverNext(ctx context.Context, w *watcher) error {
 		}
 
 		// Unless the range changed at the very revision that the follower has to
-		// reach, no event shows that it has caught up. Stentor answers each request
+		// reach, no event shows that it has got there. Stentor answers each request
 		// for progress, but etcd doesn't.
 		w.stream.requestProgress()
-		if lull >= longLull && !w.stream.isStentor {
-			unchanged, err := f.isUnchangedUntil(ctx, f.syncAt)
-			if err != nil {
-				return err
-			}
-			if unchanged {
-				return f.emitSynced(ctx)
-			}
+		unansweredSince = cmp.Or(unansweredSince, time.Now())
+		if w.stream.isStentor || time.Since(unansweredSince) < longLull {
+			continue
 		}
+
+		present, isUnchanged, err := f.compareWithPresent(ctx)
+		switch {
+		// Only a list gets past a compaction. Other failures don't make a follower
+		// stale whose watcher works.
+		case err != nil && (f.isCatchingUp() || errors.Is(err, rpctypes.ErrCompacted)):
+			return err
+		case isUnchanged && present >= f.syncAt:
+			return f.emitSynced(ctx, present)
+		}
+		unansweredSince = time.Now()
 	}
 }
 
@@ -200,7 +208,7 @@ func (f *follower) reach(ctx context.Context, revision int64, epoch uint64) erro
 
 	switch {
 	case f.position.revision >= f.syncAt:
-		return f.emitSynced(ctx)
+		return f.emitSynced(ctx, f.position.revision)
 	case hasAdvanced && f.vanished == nil:
 		return f.emit(ctx, Checkpoint{Revision: revision, position: f.snapshot()})
 	default:
@@ -208,12 +216,15 @@ func (f *follower) reach(ctx context.Context, revision int64, epoch uint64) erro
 	}
 }
 
-func (f *follower) emitSynced(ctx context.Context) error {
+// emitSynced says that the program has the keys of a revision. That is beyond the
+// position if only a comparison has shown it, which misses a key that has come and
+// gone. The events of such a key still arrive, and must not lead to an earlier Synced.
+func (f *follower) emitSynced(ctx context.Context, revision int64) error {
 	if f.vanished != nil {
 		return errOtherHistory
 	}
 
 	f.staleSince, f.trouble.refusedSince = time.Time{}, time.Time{}
-	f.syncAt = f.position.revision + 1
-	return f.emit(ctx, Synced{Revision: f.position.revision, position: f.snapshot()})
+	f.syncAt = max(revision, f.position.revision+1)
+	return f.emit(ctx, Synced{Revision: revision, position: f.snapshot(), logger: f.logger, nudges: f.nudges})
 }
