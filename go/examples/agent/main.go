@@ -18,10 +18,13 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 
 	"stentor.example/go/follow"
 )
@@ -128,12 +131,21 @@ func must(err error) {
 // already.
 func configFromEnv() clientv3.Config {
 	endpoints := cmp.Or(os.Getenv("ETCDCTL_ENDPOINTS"), "127.0.0.1:2379")
+	reconnect := backoff.DefaultConfig
+	reconnect.MaxDelay = 2 * time.Second
 	config := clientv3.Config{
 		Endpoints: strings.Fields(strings.ReplaceAll(endpoints, ",", " ")),
 		Username:  os.Getenv("ETCDCTL_USER"),
 		Password:  os.Getenv("ETCDCTL_PASSWORD"),
 		// The package follow logs each fault, which clientv3 would only repeat.
 		Logger: zap.NewNop(),
+		// Leave a member that has fallen silent. gRPC allows no less than 10 s.
+		DialKeepAliveTime:    10 * time.Second,
+		DialKeepAliveTimeout: 3 * time.Second,
+		// Connect again soon after an outage, however long it was.
+		DialOptions: []grpc.DialOption{
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
+		},
 	}
 	if config.Password == "" {
 		config.Username, config.Password, _ = strings.Cut(config.Username, ":")
