@@ -23,6 +23,11 @@ test("a difference that one format hides is shown in the next", () => {
   assert.deepEqual(diffValues("same", "same").rows, []);
 });
 
+test("a change marks whole emoji", () => {
+  const [, added] = diffLines(["by 👩‍💻."], ["by 👩‍🚀."]);
+  assert.equal(added.text.slice(...added.changed), "👩‍🚀");
+});
+
 test("a missing key has no lines", () => {
   assert.deepEqual(show(diffValues(null, "a\nb").rows), ["+a", "+b"]);
   assert.deepEqual(show(diffValues("a", null).rows), ["-a"]);

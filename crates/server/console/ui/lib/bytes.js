@@ -1,17 +1,22 @@
 // Keys and values are arbitrary bytes. The page holds them as byte strings, with one character per byte, as `atob`
 // returns them. Such strings sort like keys in the store, and `startsWith` finds prefixes.
 
+import { replaceHiddenInKey, replaceHiddenInValue } from "./characters.js";
+
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
-/** Characters that are invisible, or that change how their neighbours are shown. */
-const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/gu;
+/** A run of valid UTF-8, or else one byte. */
+const UTF8_OR_BYTE =
+  /((?:[\0-\x7f]|[\xc2-\xdf][\x80-\xbf]|(?!\xe0[\x80-\x9f]|\xed[\xa0-\xbf])[\xe0-\xef][\x80-\xbf]{2}|(?!\xf0[\x80-\x8f]|\xf4[\x90-\xbf])[\xf0-\xf4][\x80-\xbf]{3}){1,4096})|[^]/g;
 
-/** What looks like one character in UTF-8, or else a byte that isn't printable ASCII. */
-const NOT_PLAIN = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -[\]-~]/g;
+/** Converts a `Uint8Array`. */
+export function fromArray(array) {
+  return Array.from(array, (byte) => String.fromCharCode(byte)).join("");
+}
 
 /** Encodes text in UTF-8. */
 export function fromText(text) {
-  return Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+  return fromArray(new TextEncoder().encode(text));
 }
 
 /** Decodes UTF-8. Returns null if the bytes aren't valid. */
@@ -33,18 +38,18 @@ function escapeAll(bytes) {
   return Array.from(bytes, (byte) => `\\x${hex(byte)}`).join("");
 }
 
-/** Replaces the invisible characters of a text, except for tabs, by escapes. */
+const escapeCharacter = (character) => escapeAll(fromText(character));
+
+/** Replaces the characters of a value that a reader would miss by escapes. */
 export function reveal(text) {
-  return text.replace(INVISIBLE, (character) => (character === "\t" ? character : escapeAll(fromText(character))));
+  return replaceHiddenInValue(text, escapeCharacter);
 }
 
-/** Returns bytes as one line of text, with `\xNN` for whatever is invisible or not UTF-8, and `\\` for a backslash. */
+/** Returns a key as one line of text, with `\xNN` for whatever is hidden or not UTF-8, and `\\` for a backslash. */
 export function escapeBytes(bytes) {
-  return bytes.replace(NOT_PLAIN, (sequence) => {
-    if (sequence === "\\") return "\\\\";
-    const text = sequence.length > 1 ? toText(sequence) : null;
-    return text === null ? escapeAll(sequence) : reveal(text);
-  });
+  return bytes.replace(UTF8_OR_BYTE, (match, utf8) =>
+    utf8 ? replaceHiddenInKey(toText(utf8).replaceAll("\\", "\\\\"), escapeCharacter) : escapeAll(match),
+  );
 }
 
 /** Reverses `escapeBytes`. A backslash that starts no escape stands for itself. */

@@ -7,6 +7,8 @@ import { FORMATS, formatsOf } from "./values.js";
 const CONTEXT = 4;
 /** Values that differ in more lines are shown as replaced entirely, since the comparison would take too long. */
 const MAX_EDITS = 1000;
+/** A word, a flag, or a character with all that is joined to it. Marking only a part of these would change their look. */
+const WORD = /[\p{L}\p{N}][\p{L}\p{N}\p{M}\p{Cf}]*|\p{RI}{2}|.(?:\u200d.|[\p{M}\p{Cf}\p{Emoji_Modifier}])*/gsu;
 
 /**
  * Returns `{ format, rows }`, in the most specific format that shows a difference. A value is null if the key doesn't
@@ -53,7 +55,7 @@ export function diffLines(before, after) {
 
 /** Marks what remains of two lines without the words that they start and end with in common. */
 function markChange(removed, added) {
-  const [a, b] = [removed, added].map(({ text }) => text.match(/[\p{L}\p{N}]+|./gsu) ?? []);
+  const [a, b] = [removed, added].map(({ text }) => text.match(WORD) ?? []);
   const shorter = Math.min(a.length, b.length);
 
   let head = 0;

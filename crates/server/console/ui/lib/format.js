@@ -70,5 +70,5 @@ export function hexId(id) {
 
 /** Shortens a text to `length` characters and an ellipsis. */
 export function truncate(text, length) {
-  return text.length > length ? `${text.slice(0, length)}…` : text;
+  return text.length > length ? `${text.slice(0, length).replace(/[\ud800-\udbff]$/, "")}…` : text;
 }

@@ -64,7 +64,10 @@ export function Matches({ text, prefix, inValues, at, written, selected }) {
 
 function excerptText(bytes) {
   const line = bytes.replace(/[\t\n\r ]+/g, " ");
-  const text = toText(line);
+  // The server cuts an excerpt at any byte.
+  const text =
+    toText(line) ??
+    toText(line.replace(/^[\x80-\xbf]{1,3}|(?:[\xc2-\xdf]|[\xe0-\xef][\x80-\xbf]?|[\xf0-\xf4][\x80-\xbf]{0,2})$/g, ""));
   return text === null ? escapeBytes(line) : reveal(text);
 }
 

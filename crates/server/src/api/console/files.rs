@@ -14,6 +14,7 @@ pub(crate) const FILES: &[(&str, &[u8])] = embed![
     "lib/access.js",
     "lib/bytes.js",
     "lib/changes.js",
+    "lib/characters.js",
     "lib/clock.js",
     "lib/cluster.js",
     "lib/diff.js",
