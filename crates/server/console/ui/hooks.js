@@ -8,7 +8,7 @@ const RETRY_MS = 2000;
 /** A scan pauses after this many pages, however little it has found. */
 const PAGES_PER_SCAN = 100;
 
-/** Provides `{ gateway, store, access, isWritable }`. */
+/** Provides `{ gateway, store, access, isWritable, drafts }`. */
 export const Session = createContext(null);
 export const useSession = () => useContext(Session);
 
@@ -33,6 +33,15 @@ export function setParams(changes, { replace = false } = {}) {
   const { view, params } = parseRoute(location.hash);
   history[replace ? "replaceState" : "pushState"](null, "", link(view, { ...params, ...changes }));
   dispatchEvent(new PopStateEvent("popstate"));
+}
+
+/** Makes the browser ask before it leaves the page, if `hasWork()` is true then. */
+export function useLeaveWarning(hasWork) {
+  useLayoutEffect(() => {
+    const ask = (event) => hasWork() && event.preventDefault();
+    addEventListener("beforeunload", ask);
+    return () => removeEventListener("beforeunload", ask);
+  });
 }
 
 /** Runs `task(signal)` while the tab is visible, and restarts it when `inputs` change. */

@@ -35,6 +35,19 @@ const SCENES = {
       await press(page, "Review");
     },
   ],
+  conflict: [
+    "keys?key=/config/search/ranking.yaml",
+    async (page) => {
+      await press(page, "Edit");
+      const value = page.getByRole("textbox", { name: "Value" });
+      const text = await value.inputValue();
+      await value.fill(`# Mine\n${text}`);
+      await demo.put("/config/search/ranking.yaml", `${text}# Theirs\n`);
+      await press(page, "Review");
+      await press(page, "Save");
+      await see(page, ".theirs", "# Theirs");
+    },
+  ],
   watchers: ["watchers", (page) => see(page, "tr.slow", "analytics")],
   usage: ["usage", (page) => see(page, "td", "/config/")],
   clients: ["clients", (page) => see(page, "td", "127.0.0.1")],
@@ -84,7 +97,10 @@ test("every view is accessible and fits a phone", async (t) => {
           await screenshot(page, `${name}-${device}-${colorScheme}`, isDocumented && name);
         }
       }
-      assert.deepEqual([...problems, ...(await page.evaluate(findCutOff))], []);
+      problems.push(...(await page.evaluate(findCutOff)));
+      // An edit would stay open in the next scene.
+      if (await page.getByRole("dialog").count()) await press(page, "Cancel");
+      assert.deepEqual(problems, []);
     });
   }
 });

@@ -66,6 +66,10 @@ export async function startBrowser(members) {
     const page = await context.newPage();
     const problems = [];
     page.on("pageerror", (error) => problems.push(error.stack));
+    // The page asks before it leaves an unsaved edit.
+    page.on("dialog", (dialog) =>
+      dialog.type() === "beforeunload" ? dialog.accept() : problems.push(dialog.message()),
+    );
     page.on("request", (request) => {
       if (!/^(data|blob):/.test(request.url()) && !request.url().startsWith(`${origin}/`)) problems.push(request.url());
     });
@@ -91,6 +95,36 @@ export function see(page, selector, text) {
 
 export function press(page, name) {
   return page.getByRole("button", { name, exact: true }).click();
+}
+
+/**
+ * Lets the server handle the page's next transaction, then runs `meanwhile`, and breaks the connection.
+ *
+ * @param {import("playwright-core").Page} page
+ * @param {{ address: string }} member
+ * @param {() => Promise<unknown>} [meanwhile]
+ */
+export function loseNextReply(page, member, meanwhile) {
+  async function lose(route) {
+    await forward(route, member);
+    await meanwhile?.();
+    await route.abort();
+  }
+  return page.route("**/v3/kv/txn", lose, { times: 1 });
+}
+
+/**
+ * Sends a copy of an intercepted request to a member.
+ *
+ * @param {import("playwright-core").Route} route
+ * @param {{ address: string }} member
+ */
+export async function forward(route, member) {
+  const request = route.request();
+  const { authorization } = request.headers();
+  const options = { method: "POST", body: request.postData(), headers: authorization && { authorization } };
+  const response = await fetch(`http://${member.address}${new URL(request.url()).pathname}`, options);
+  assert.ok(response.ok, await response.text());
 }
 
 /** Returns the serious faults of accessibility that axe finds with these options. */

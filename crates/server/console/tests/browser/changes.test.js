@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
-import { press, see, startBrowser } from "./browser.js";
+import { loseNextReply, press, see, startBrowser } from "./browser.js";
 import { startDemo } from "./cluster.js";
 
 let demo, browser;
@@ -81,6 +81,20 @@ test("a large restore takes several transactions", async (t) => {
   await see(page, "dialog .notice", "several transactions");
   await confirm(page, "Restore 200 keys, deleting 199");
   await see(page, ".empty", "No key differs");
+});
+
+test("a restore whose reply is lost is reported as made", async (t) => {
+  const since = await demo.put("/lost/a", "old");
+  await demo.putAll([
+    ["/lost/a", "new"],
+    ["/lost/b", "new"],
+  ]);
+  const page = await browser.open(t, demo, `#/changes?prefix=/lost/&since=${since}`);
+  await press(page, "Restore all…");
+  await loseNextReply(page, demo);
+  await confirm(page, "Restore 2 keys");
+  await see(page, ".notice", "Restored 2 keys");
+  assert.equal((await demo.get("/lost/a")).value, "old");
 });
 
 test("a time before the first write or before the kept history is named as such", async (t) => {

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
 import { prefixRange, toWire } from "../../ui/lib/ranges.js";
-import { findViolations, press, see, startBrowser } from "./browser.js";
+import { findViolations, loseNextReply, press, see, startBrowser } from "./browser.js";
 import { startCluster } from "./cluster.js";
 
 let cluster, browser, member;
@@ -119,6 +119,68 @@ test("an undo warns if it takes back less or more than the author has done", asy
   const kept = `undo 1 write that ada made at about the same time: /app/mixed/a (ada, revision ${overwritten})`;
   await see(page, "dialog .notice", kept);
   await see(page, "dialog .notice", `reverts 1 write by someone else: /app/mixed/c (root, revision ${between})`);
+
+  // It takes no permission beyond the keys that it writes.
+  await press(page, "Restore 2 keys, deleting 2");
+  await see(page, ".notice", "Restored 2 keys");
+  assert.equal(await member.get("/app/mixed/b"), null);
+});
+
+/** Invalidates ada's tokens. */
+const endLogin = () => member.call("auth/user/changepw", { name: "ada", password: "ada's password" });
+
+/** Edits a key as ada, in a page that has forgotten her password, and so can't log in again by itself. */
+async function startEdit(t, key, text) {
+  await member.put(key, "first");
+  const page = await browser.open(t, member, `#/keys?key=${key}`);
+  await logIn(page, "ada");
+  await see(page, ".code", "first");
+  await page.reload();
+  await press(page, "Edit");
+  await page.getByRole("textbox", { name: "Value" }).fill(text);
+  return page;
+}
+
+const stored = (page) => page.evaluate(() => JSON.stringify([{ ...sessionStorage }, { ...localStorage }]));
+
+test("an edit survives the end of the login, also during a conflict", async (t) => {
+  const page = await startEdit(t, "/app/expiring", "mine");
+  await endLogin();
+  await see(page, ".login", "Log in as ada to go on");
+  await logIn(page, "ada");
+  await member.put("/app/expiring", "theirs");
+  await press(page, "Review");
+  await press(page, "Save");
+  await see(page, "dialog [role=alert]", "by root");
+
+  await endLogin();
+  await page.reload();
+  await logIn(page, "ada");
+  await see(page, ".theirs", "theirs");
+  await press(page, "Overwrite their version");
+  await see(page, ".viewer .code", "mine");
+  assert.doesNotMatch(await stored(page), /mine/);
+});
+
+test("a save is found after its reply was lost and the login has ended", async (t) => {
+  const page = await startEdit(t, "/app/twice", "mine");
+  await loseNextReply(page, member, () => member.put("/app/twice", "later").then(endLogin));
+  await press(page, "Review");
+  await press(page, "Save");
+  await logIn(page, "ada");
+  await see(page, ".viewer .code", "mine");
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+  assert.equal(await page.locator(".versions button").count(), 3);
+});
+
+test("another user's login discards an edit", async (t) => {
+  const page = await startEdit(t, "/app/private", "hunter2");
+  assert.match(await stored(page), /hunter2/);
+  await endLogin();
+  await logIn(page, "root");
+  await see(page, ".code", "first");
+  assert.equal(await page.getByRole("dialog").count(), 0);
+  assert.doesNotMatch(await stored(page), /hunter2/);
 });
 
 test("the page logs in again when a restart has invalidated its token", async (t) => {

@@ -58,21 +58,6 @@ test("a key is created, edited, deleted and brought back", async (t) => {
   assert.equal((await member.get("/greeting")).value, "hello");
 });
 
-test("an edit doesn't overwrite a change that the user hasn't seen", async (t) => {
-  await member.put("/contested", "first");
-  const page = await browser.open(t, member, "#/keys?key=/contested");
-  await press(page, "Edit");
-  await page.getByRole("textbox", { name: "Value" }).fill("mine");
-  const revision = await member.put("/contested", "theirs");
-  await see(page, ".code", "theirs");
-  await press(page, "Review");
-  await press(page, "Save");
-  await see(page, "dialog [role=alert]", `written at revision ${revision}`);
-  await press(page, "Back");
-  assert.equal(await page.getByRole("textbox", { name: "Value" }).inputValue(), "mine");
-  assert.equal((await member.get("/contested")).value, "theirs");
-});
-
 test("the editor is loaded when it is needed, and warns if a valid document becomes invalid", async (t) => {
   const documents = [
     ["JSON", '{"replicas":6}', '{"replicas": 7,, oops', '{\n  "replicas": 7\n}', '{"replicas":7}'],

@@ -3,7 +3,6 @@ import { test } from "node:test";
 
 import { isEditorMarkup } from "../../ui/lib/markup.js";
 import { findMistake, guessLanguage } from "../../ui/lib/syntax.js";
-import { editable } from "../../ui/lib/values.js";
 import { yamlSpans } from "../../ui/lib/yaml.js";
 
 test("the language is guessed from the beginning", () => {
@@ -15,14 +14,6 @@ test("mistakes are found", () => {
   assert.ok(findMistake('{"replicas": 7,, oops', "json"));
   for (const text of ["a: [1", "a: 1\na: 2", "a: 1\n b: 2", "oops", ""]) assert.ok(findMistake(text, "yaml"), text);
   assert.equal(findMistake("a: 1\n---\n- b", "yaml"), null);
-});
-
-test("JSON on one line stays on one line, with its numbers and strings as they are", () => {
-  const value = '{"id":12345678901234567890,"text":"a, \\" b"}';
-  const { text, toBytes } = editable(value);
-  assert.equal(text.split("\n").length, 4);
-  assert.equal(toBytes(text), value);
-  assert.equal(editable('{"a": 1}').text, '{"a": 1}');
 });
 
 test("colours keep every character of YAML", () => {

@@ -112,7 +112,7 @@ test("transactions shrink to what the server accepts, and a failure ends the res
     return { succeeded: true, header: { revision: 3 } };
   }
   await assert.rejects(
-    applyRestore({ call }, changes, (done) => progress.push(done)),
+    applyRestore({ gateway: { call } }, { changes }, (done) => progress.push(done)),
     /space exceeded/,
   );
   assert.deepEqual(progress, [64, 128]);

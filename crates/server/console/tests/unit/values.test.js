@@ -1,9 +1,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { fromText } from "../../ui/lib/bytes.js";
 import { jsonLines, jsonSpans } from "../../ui/lib/json.js";
 import { readFields } from "../../ui/lib/protobuf.js";
-import { editable, FORMATS, formatsOf, preview } from "../../ui/lib/values.js";
+import { describeText, FORMATS, formatsOf, preview } from "../../ui/lib/values.js";
 import { kubernetesObject, message, pod } from "../encode.js";
 
 const POD = pod("web", "nginx:1.27", "worker-1");
@@ -80,10 +81,17 @@ test("damaged and deeply nested objects can be shown", () => {
   for (const value of values) assert.ok(FORMATS[formatsOf(value)[0]].lines(value).length > 0);
 });
 
-test("editing without a change keeps every byte", () => {
-  for (const value of ["a\\x41\nb", "\xef\xbb\xbfa", "a\r\nb", "\0\xff\\"]) {
-    const { text, toBytes } = editable(value);
-    assert.doesNotMatch(text, /\r/);
-    assert.equal(toBytes(text), value);
+test("line ends and a byte order mark are named, and shown only if they are mixed", () => {
+  const show = (value) => [formatsOf(value)[0], describeText(value), ...FORMATS[formatsOf(value)[0]].lines(value)];
+  assert.deepEqual(show("a\nb"), ["text", "", "a", "b"]);
+  assert.deepEqual(show("a: 1\r\nb: 2\r\n"), ["yaml", "CRLF line ends", "a: 1", "b: 2"]);
+  assert.deepEqual(show("a\rb"), ["text", "CR line ends", "a", "b"]);
+  assert.deepEqual(show("a\r\nb\nc\rd"), ["text", "mixed line ends", "a\r\n", "b", "c\r", "d"]);
+  assert.deepEqual(show("\xef\xbb\xbf[]"), ["json", "byte order mark", "[]"]);
+});
+
+test("a preview has no escapes where it cuts an emoji", () => {
+  for (let length = 190; length < 200; length++) {
+    assert.match(preview(fromText("a".repeat(length) + "👩‍💻".repeat(5)))[0].text, /^a+(👩‍💻)*👩?…$/u);
   }
 });

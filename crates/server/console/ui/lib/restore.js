@@ -1,8 +1,9 @@
 // Puts keys back as they were at a revision, with the safeguards of `stentorctl restore-keys`.
 
 import { hasLease } from "./changes.js";
+import { findWrite } from "./outcome.js";
 import { contains } from "./ranges.js";
-import { replaceAll } from "./writes.js";
+import { Conflict, replaceAll } from "./writes.js";
 
 /** Up to this many keys are read one by one. Otherwise, the ranges that contain them are read. */
 const FEW_KEYS = 16;
@@ -54,17 +55,30 @@ export function isAtomic(changes) {
   return fitting(changes, BATCH.keys) === changes.length;
 }
 
+/** Like `replaceAll`, but asks history before it reports a failure that may be none. */
+async function writeStep({ gateway, store }, step, base) {
+  try {
+    return await replaceAll(gateway, step);
+  } catch (error) {
+    const mayBeApplied = error.isUncertain || error instanceof Conflict;
+    // If history can't tell either, the first error says best what is known.
+    const revision = mayBeApplied && (await findWrite(store, step, base).catch(() => null));
+    if (!revision) throw error;
+    return revision;
+  }
+}
+
 /**
  * Writes the changes of a plan, in one transaction if the server allows that. Calls `onProgress` with the number of
  * written keys. Returns the last revision. Throws a `Conflict` or a `CallError`; earlier transactions stay applied.
  */
-export async function applyRestore(gateway, changes, onProgress) {
+export async function applyRestore(session, { base, changes }, onProgress) {
   let revision;
   for (let applied = 0, limit = Infinity; applied < changes.length;) {
     const step = changes.slice(applied, applied + fitting(changes.slice(applied), limit));
 
     try {
-      revision = await replaceAll(gateway, step);
+      revision = await writeStep(session, step, base);
       onProgress((applied += step.length));
     } catch (error) {
       if (step.length === 1 || !error.code || !TOO_MUCH.test(error.message)) throw error;

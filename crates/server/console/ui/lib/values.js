@@ -1,16 +1,37 @@
 // Recognises the format of a value, and converts the value to lines.
 
-import { escapeBytes, fromText, hex, reveal, toText, unescapeBytes } from "./bytes.js";
+import { hex, reveal, toText } from "./bytes.js";
 import { truncate } from "./format.js";
-import { compactJson, isJson, jsonLines, jsonSpans } from "./json.js";
+import { isJson, jsonLines, jsonSpans } from "./json.js";
 import { objectLines, readObject } from "./kubernetes.js";
+import { LINE_END, lineEndsOf, withLineFeeds } from "./line-ends.js";
 import { looksLikeYaml, yamlSpans } from "./yaml.js";
 
 const PREVIEW_LENGTH = 200;
 
-/** Returns the value as text, or null if it is binary. */
-function asText(bytes) {
-  return /[\0-\x08\x0e-\x1a]/.test(bytes) ? null : toText(bytes);
+/** The byte order mark, with which some editors start a file. */
+export const BOM = "\xef\xbb\xbf";
+
+/** Returns the value as text without a byte order mark, or null if it is binary. */
+export function asText(bytes) {
+  return /[\0-\x08\x0e-\x1a]/.test(bytes) ? null : toText(bytes.startsWith(BOM) ? bytes.slice(BOM.length) : bytes);
+}
+
+/** Names what the lines of a text don't show: its line ends unless they are LF, and a byte order mark. May be empty. */
+export function describeText(bytes) {
+  const ends = lineEndsOf(asText(bytes) ?? "") ?? "LF";
+  const hasBom = bytes.startsWith(BOM) && asText(bytes) !== null;
+  return [ends !== "LF" && `${ends} line ends`, hasBom && "byte order mark"].filter(Boolean).join(", ");
+}
+
+/** If the line ends are mixed, each line keeps its own, unless that is LF. */
+function textLines(bytes) {
+  const text = asText(bytes);
+  const lines = reveal(withLineFeeds(text)).split("\n");
+  if (lineEndsOf(text) !== "mixed") return lines;
+
+  const ends = text.match(LINE_END);
+  return lines.map((line, index) => (ends[index]?.startsWith("\r") ? line + ends[index] : line));
 }
 
 /** The formats, from the most specific one. `lines` needs a value that the format accepts. */
@@ -24,19 +45,19 @@ export const FORMATS = {
   json: {
     label: "JSON",
     accepts: (bytes) => isJson(asText(bytes) ?? ""),
-    lines: (bytes) => jsonLines(toText(bytes)).map(reveal),
+    lines: (bytes) => jsonLines(asText(bytes)).map(reveal),
     spans: jsonSpans,
   },
   yaml: {
     label: "YAML",
-    accepts: (bytes) => looksLikeYaml(asText(bytes) ?? ""),
-    lines: (bytes) => toText(bytes).replace(/\n$/, "").split("\n").map(reveal),
+    accepts: (bytes) => looksLikeYaml(withLineFeeds(asText(bytes) ?? "")),
+    lines: (bytes) => textLines(bytes).filter((line, index, lines) => line !== "" || index < lines.length - 1),
     spans: yamlSpans,
   },
   text: {
     label: "Text",
     accepts: (bytes) => asText(bytes) !== null,
-    lines: (bytes) => (bytes === "" ? [] : toText(bytes).split("\n").map(reveal)),
+    lines: (bytes) => (bytes === "" ? [] : textLines(bytes)),
     spans: (text) => [{ text, kind: "" }],
   },
   hex: {
@@ -73,27 +94,8 @@ export function preview(bytes) {
   const text = asText(bytes);
   if (text === null) return [{ text: Array.from(bytes.slice(0, 32), hex).join(" "), kind: "aside" }];
 
-  const line = reveal(truncate(text, PREVIEW_LENGTH).replace(/\s+/g, " "));
+  // The cut may leave the joiner of an emoji at the end, where it would be escaped.
+  const start = truncate(text, PREVIEW_LENGTH).replace(/\p{Cf}+…$/u, "…");
+  const line = reveal(start.replace(/[\t\n\r ]+/g, " "));
   return isJson(text) ? jsonSpans(line) : FORMATS.text.spans(line);
-}
-
-/**
- * Returns `{ text, isEscaped, isIndented, toBytes, toText }` for editing a value. The functions convert an edited text to
- * the value, and to the document that can be checked.
- *
- * A text area can hold neither binary data nor carriage returns, so such values are edited with escapes. JSON without
- * white space is indented for editing, and saved without it again.
- */
-export function editable(bytes) {
-  const text = bytes.includes("\r") ? null : asText(bytes);
-  if (text === null) {
-    const unescapeText = (text) => toText(unescapeBytes(text)) ?? text;
-    return { text: escapeBytes(bytes), isEscaped: true, toBytes: unescapeBytes, toText: unescapeText };
-  }
-
-  const plain = { text, isEscaped: false, toBytes: fromText, toText: (text) => text };
-  if (!isJson(text) || text !== compactJson(text)) return plain;
-
-  const toBytes = (text) => fromText(isJson(text) ? compactJson(text) : text);
-  return { ...plain, text: jsonLines(text).join("\n"), isIndented: true, toBytes };
 }

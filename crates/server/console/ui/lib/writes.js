@@ -17,7 +17,7 @@ export class Conflict extends Error {
  * `Conflict` or a `CallError`.
  */
 export async function replaceAll(gateway, changes) {
-  const expected = changes.map(({ before }) => (exists(before) ? before.revision : 0));
+  const expected = changes.map(({ before }) => guardOf(before));
   const keys = changes.map(({ key }) => btoa(key));
   const request = {
     compare: keys.map((key, index) => ({ key, target: "MOD", result: "EQUAL", mod_revision: expected[index] })),
@@ -35,6 +35,11 @@ export async function replaceAll(gateway, changes) {
   const found = responses.map(({ response_range }) => Number(response_range.kvs?.[0].mod_revision ?? 0));
   const index = found.findIndex((revision, index) => revision !== expected[index]);
   throw new Conflict(changes[index].key, found[index]);
+}
+
+/** Returns the revision that a key has while this is its newest version. It is 0 if the key doesn't exist. */
+export function guardOf(version) {
+  return exists(version) ? version.revision : 0;
 }
 
 /** Returns whether a version has a value. */

@@ -1,9 +1,9 @@
 // The frame of the page: logging in, the navigation, and the current view.
 
-import { Session, useLoad, useRoute } from "../hooks.js";
+import { Session, setParams, useLeaveWarning, useLoad, useRoute } from "../hooks.js";
 import { loadAccess } from "../lib/access.js";
 import { describeShortHistory, loadCluster } from "../lib/cluster.js";
-import { link } from "../lib/route.js";
+import { link, parseRoute } from "../lib/route.js";
 import { Store } from "../lib/store.js";
 import { html, useEffect, useLayoutEffect, useMemo, useState } from "../preact.js";
 import { Icon } from "../widgets/icon.js";
@@ -17,6 +17,7 @@ import { Live } from "./live.js";
 import { Login } from "./login.js";
 import { Usage } from "./usage.js";
 import { Watchers } from "./watchers.js";
+import { WriteDialog } from "./write-dialog.js";
 
 const VIEWS = [
   { name: "live", title: "Live", Component: Live, showsHistory: true },
@@ -29,12 +30,13 @@ const VIEWS = [
   { name: "clients", title: "Clients", Component: Clients, needsRoot: true },
 ];
 
-export function App({ gateway, onLogOut }) {
+export function App({ gateway, drafts, onLogOut }) {
   const [needsLogin, setNeedsLogin] = useState(false);
   useLayoutEffect(() => void (gateway.onLoginNeeded = () => setNeedsLogin(true)), []);
+  useLeaveWarning(() => drafts.isUnsaved);
 
-  if (needsLogin) return html`<${Login} gateway=${gateway} onDone=${() => setNeedsLogin(false)} />`;
-  return html`<${Console} gateway=${gateway} onLogOut=${onLogOut} />`;
+  if (needsLogin) return html`<${Login} gateway=${gateway} drafts=${drafts} onDone=${() => setNeedsLogin(false)} />`;
+  return html`<${Console} gateway=${gateway} drafts=${drafts} onLogOut=${onLogOut} />`;
 }
 
 /** Says where to look while the server doesn't respond. */
@@ -51,14 +53,15 @@ function Silence({ gateway }) {
   `;
 }
 
-async function loadSession(gateway, signal) {
+async function loadSession(gateway, drafts, signal) {
   const access = await loadAccess(gateway, signal);
+  drafts.setUser(access.user);
   const settings = await (await fetch("settings.json", { signal })).json();
-  return { gateway, store: new Store(gateway), access, isWritable: settings.is_writable };
+  return { gateway, store: new Store(gateway), access, isWritable: settings.is_writable, drafts };
 }
 
-function Console({ gateway, onLogOut }) {
-  const loaded = useLoad((signal) => loadSession(gateway, signal), []);
+function Console({ gateway, drafts, onLogOut }) {
+  const loaded = useLoad((signal) => loadSession(gateway, drafts, signal), []);
   // The session is loaded again whenever the tab becomes visible. The views keep their state unless it has changed.
   const session = useMemo(() => loaded.data, [JSON.stringify([loaded.data?.access, loaded.data?.isWritable])]);
 
@@ -70,6 +73,13 @@ function Console({ gateway, onLogOut }) {
     addEventListener("keydown", runShortcut);
     return () => removeEventListener("keydown", runShortcut);
   }, []);
+
+  const [written, setWritten] = useState(0);
+  function showSaved({ key, revision, isReplaced }) {
+    setWritten(revision);
+    if (parseRoute(location.hash).view !== "keys") history.pushState(null, "", link("keys"));
+    setParams({ key, at: null, rev: isReplaced ? revision : null, base: null });
+  }
 
   // A tab passes on no parameters, since a filter that was set elsewhere would hide things unnoticed.
   const tab = ({ name, title }, index) => html`
@@ -98,7 +108,10 @@ function Console({ gateway, onLogOut }) {
     <main class=${view.name}>
       ${
         session
-          ? html`<${Session.Provider} value=${session}><${Permitted} view=${view} params=${params} access=${session.access} /><//>`
+          ? html`<${Session.Provider} value=${session}>
+              <${Permitted} view=${view} params=${params} written=${written} access=${session.access} />
+              <${OpenDraft} drafts=${drafts} onSaved=${showSaved} />
+            <//>`
           : html`<${Problem} error=${loaded.error} />`
       }
     </main>
@@ -112,8 +125,15 @@ function ShortHistory({ gateway }) {
   return text ? html`<${Notice} tone="warning">${text}<//>` : null;
 }
 
-function Permitted({ view, params, access }) {
-  if (access.isRoot || !view.needsRoot) return html`<${view.Component} params=${params} />`;
+/** The dialog belongs to no view, so that it stays when the browser goes back. */
+function OpenDraft({ drafts, onSaved }) {
+  const [, render] = useState();
+  useLayoutEffect(() => void (drafts.onChange = () => render({})), []);
+  return drafts.draft && html`<${WriteDialog} draft=${drafts.draft} onSaved=${onSaved} />`;
+}
+
+function Permitted({ view, params, written, access }) {
+  if (access.isRoot || !view.needsRoot) return html`<${view.Component} params=${params} written=${written} />`;
   return html`<${Empty} title="This view needs the role root">It shows the keys or the calls of all users.<//>`;
 }
 

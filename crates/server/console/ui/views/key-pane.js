@@ -18,8 +18,8 @@ const FIRST_VERSIONS = 50;
 /** Older versions can be reached with the time slider. */
 const MAX_VERSIONS = 3200;
 
-/** `newest` is the newest revision of the store. `onWrite` gets what `WriteDialog` needs. */
-export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite }) {
+/** `newest` is the newest revision of the store. */
+export function KeyPane({ params: { key, at, rev, base, show }, newest }) {
   const { store } = useSession();
   const { versions, error: listError, showOlder, end } = useVersions(key, newest);
   const upTo = rev ?? at ?? versions?.[0]?.revision;
@@ -48,7 +48,7 @@ export function KeyPane({ params: { key, at, rev, base, show }, newest, onWrite 
   return html`
     <div class="toolbar">
       ${heading}
-      ${pair?.shown && html`<${Actions} ...${pair} current=${versions[0]} onWrite=${onWrite} />`}
+      ${pair?.shown && html`<${Actions} ...${pair} current=${versions[0]} />`}
     </div>
     <div class="key-body">
       <ol class="versions scroll" aria-label="Versions">
@@ -154,13 +154,13 @@ function Viewer({ shown, base, versions, show }) {
 }
 
 /** The changes that can be made from the shown version. `current` is the newest version, without its value. */
-function Actions({ shown, previous, current, onWrite }) {
-  const { access, isWritable } = useSession();
+function Actions({ shown, previous, current }) {
+  const { access, isWritable, drafts } = useSession();
   const { key } = shown;
   if (!isWritable || !access.writable.some((range) => contains(range, key))) return null;
 
   const button = (label, action, base, target) =>
-    html`<button onClick=${() => onWrite({ action, key, base, target })}>${label}</button>`;
+    html`<button onClick=${() => drafts.open({ action, key, base, target })}>${label}</button>`;
 
   if (shown.revision < current.revision) {
     return exists(shown) && button("Restore this version", "restore", current, shown);
@@ -170,6 +170,6 @@ function Actions({ shown, previous, current, onWrite }) {
   const canUndo = exists(previous) || shown.writes === 1;
   return html`
     ${canUndo && button("Undo", "undo", shown, shown.writes === 1 ? null : previous)}
-    ${exists(shown) && [button("Edit", "edit", shown, shown), button("Delete", "delete", shown, null)]}
+    ${exists(shown) && [button("Edit", "edit", shown, null), button("Delete", "delete", shown, null)]}
   `;
 }

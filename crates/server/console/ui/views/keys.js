@@ -9,28 +9,20 @@ import { Notice, Problem } from "../widgets/notice.js";
 import { KeyPane } from "./key-pane.js";
 import { Matches, Recent } from "./search.js";
 import { Tree } from "./tree.js";
-import { WriteDialog } from "./write-dialog.js";
 
 /** The view looks for a new revision this often. Each open page of the tree is then read again, and adds to the pause. */
 const POLL_MS = 2500;
 const POLL_MS_PER_PAGE = 150;
 
-export function Keys({ params }) {
-  const { store, access, isWritable } = useSession();
+/** `written` is the revision of the user's last change. */
+export function Keys({ params, written }) {
+  const { store, access, isWritable, drafts } = useSession();
   const { prefix = "", find = "", values, key, at } = params;
-  const [write, setWrite] = useState(null);
-  const [written, setWritten] = useState(0);
 
   const openPages = useRef(0);
   const pauseMs = () => POLL_MS + POLL_MS_PER_PAGE * openPages.current;
   const { data: history, error } = useLoad((signal) => store.resolve({}, signal), [written], pauseMs);
   if (!history) return html`<${Problem} error=${error} />`;
-
-  function onWritten(key, revision) {
-    setWrite(null);
-    setWritten(revision);
-    setParams({ key, at: null, rev: null, base: null });
-  }
 
   const canCreate = isWritable && access.writable.length > 0;
   return html`
@@ -45,7 +37,7 @@ export function Keys({ params }) {
           ${
             canCreate &&
             html`
-            <button aria-label="New key" title="New key" onClick=${() => setWrite({ action: "create", key: prefix })}>
+            <button aria-label="New key" title="New key" onClick=${() => drafts.open({ action: "create", key: prefix })}>
               <${Icon} name="plus" />
             </button>`
           }
@@ -59,12 +51,11 @@ export function Keys({ params }) {
       <section class="card key-pane" aria-label=${key ? "Selected key" : "Latest writes"}>
         ${
           key
-            ? html`<${KeyPane} key=${key} params=${params} newest=${history.newest.revision} onWrite=${setWrite} />`
+            ? html`<${KeyPane} key=${key} params=${params} newest=${history.newest.revision} />`
             : html`<${Recent} prefix=${prefix} at=${at} />`
         }
       </section>
     </div>
-    ${write && html`<${WriteDialog} write=${write} onDone=${onWritten} onCancel=${() => setWrite(null)} />`}
   `;
 }
 

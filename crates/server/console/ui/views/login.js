@@ -1,7 +1,7 @@
 import { html, useState } from "../preact.js";
-import { Problem } from "../widgets/notice.js";
+import { Notice, Problem } from "../widgets/notice.js";
 
-export function Login({ gateway, onDone }) {
+export function Login({ gateway, drafts, onDone }) {
   const [state, setState] = useState({});
 
   async function submit(event) {
@@ -23,6 +23,11 @@ export function Login({ gateway, onDone }) {
         <img src="icon.svg" alt="" width="36" height="36" />
         <h1>Log in to Stentor</h1>
         <p class="muted">${gateway.login ? "Your session has ended." : location.host}</p>
+        ${
+          drafts.isUnsaved &&
+          drafts.user &&
+          html`<${Notice}>Log in as ${drafts.user} to go on with the unsaved change. Any other login discards it.<//>`
+        }
         <label>User<input name="user" autocomplete="username" autocapitalize="off" required autofocus /></label>
         <label>Password<input name="password" type="password" autocomplete="current-password" /></label>
         <${Problem} error=${state.error} />

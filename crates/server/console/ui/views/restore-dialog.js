@@ -1,10 +1,10 @@
 // Shows what a restore will change, and applies it.
 
-import { useLoad, useSession } from "../hooks.js";
+import { useLeaveWarning, useLoad, useSession } from "../hooks.js";
 import { checkUndo, kindOf } from "../lib/changes.js";
 import { count, dateTime, plural } from "../lib/format.js";
 import { applyRestore, isAtomic, planRestore } from "../lib/restore.js";
-import { html, useEffect, useState } from "../preact.js";
+import { html, useState } from "../preact.js";
 import { Diff } from "../widgets/code.js";
 import { Dialog } from "../widgets/dialog.js";
 import { Key } from "../widgets/key.js";
@@ -46,12 +46,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
   }
   const { error } = useLoad(load, [Boolean(plan)]);
 
-  useEffect(() => {
-    if (!state.isBusy) return;
-    const ask = (event) => event.preventDefault();
-    addEventListener("beforeunload", ask);
-    return () => removeEventListener("beforeunload", ask);
-  }, [state.isBusy]);
+  useLeaveWarning(() => state.isBusy);
 
   const { changes = [] } = plan ?? {};
   async function apply() {
@@ -63,7 +58,7 @@ export function RestoreDialog({ restore: { keys, target, seen, doubt, group, spa
 
     setState({ isBusy: true, applied });
     try {
-      const revision = await applyRestore(gateway, changes, (done) =>
+      const revision = await applyRestore({ gateway, store }, plan, (done) =>
         setState({ isBusy: true, applied: (applied = done) }),
       );
       onWritten({ ...outcome(changes), revision });

@@ -56,7 +56,7 @@ export function Avatar({ name }) {
 /** A row of buttons of which one is pressed. `options` maps values to labels. */
 export function Choice({ label, options, value, onChange }) {
   const button = ([option, text]) =>
-    html`<button aria-pressed=${option === value} onClick=${() => onChange(option)}>${text}</button>`;
+    html`<button type="button" aria-pressed=${option === value} onClick=${() => onChange(option)}>${text}</button>`;
   return html`<div class="choice" role="group" aria-label=${label}>${Object.entries(options).map(button)}</div>`;
 }
 

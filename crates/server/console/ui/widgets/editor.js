@@ -18,8 +18,11 @@ export async function loadEditor() {
   return { ...syntax, createEditor };
 }
 
-/** Starts with `text`, and calls `onInput` with each new text. */
-export function Editor({ tools, text, language, hasFocus, onInput }) {
+/**
+ * Starts with `text`, and calls `onInput` with each new text. That has only LF, so it first calls `onPaste(pasted, rest)`
+ * with inserted text as it was, and with the text that stays.
+ */
+export function Editor({ tools, text, language, hasFocus, onInput, onPaste }) {
   const container = useRef();
   const editor = useRef();
   const { current: isPlain } = useRef(text.length > MAX_COLOURED_LENGTH);
@@ -42,6 +45,16 @@ export function Editor({ tools, text, language, hasFocus, onInput }) {
   const colours = text.length > MAX_COLOURED_LENGTH ? "text" : language;
   useLayoutEffect(() => editor.current?.setOptions({ language: colours }), [colours]);
 
-  if (!isPlain) return html`<div class="editor" ref=${container} />`;
-  return html`<textarea class="editor" aria-label="Value" spellcheck=${false} value=${text} onInput=${(event) => onInput(event.target.value)} />`;
+  function insert({ target: { value, selectionStart, selectionEnd } }, pasted) {
+    if (pasted && value !== undefined) onPaste(pasted, value.slice(0, selectionStart) + value.slice(selectionEnd));
+  }
+  const handlers = {
+    onPaste: (event) => insert(event, event.clipboardData.getData("text/plain")),
+    onDrop: (event) => insert(event, event.dataTransfer.getData("text/plain")),
+    // Keyboards on a screen paste in this way.
+    onBeforeInput: (event) => event.data?.includes("\r") && insert(event, event.data),
+  };
+
+  if (!isPlain) return html`<div class="editor" ref=${container} ...${handlers} />`;
+  return html`<textarea class="editor" aria-label="Value" spellcheck=${false} value=${text} ...${handlers} onInput=${(event) => onInput(event.target.value)} />`;
 }
