@@ -97,6 +97,44 @@ test("a restore whose reply is lost is reported as made", async (t) => {
   assert.equal((await demo.get("/lost/a")).value, "old");
 });
 
+test("a time in the future is refused", async (t) => {
+  const page = await browser.open(t, demo, "#/changes?since=2999-01-01 10:00");
+  await see(page, "[role=alert]", "2999-01-01 10:00:00 is in the future");
+  assert.equal(await page.locator(".comparison").count(), 0);
+  await page.evaluate(() => (location.hash = "#/changes?until=2998-01-01 10:00"));
+  await see(page, "[role=alert]", "2998-01-01 10:00:00 is in the future");
+
+  await page.getByRole("link", { name: "Keys", exact: true }).click();
+  await page.getByLabel("Go to time").fill("2997-01-01T10:00");
+  await press(page, "Go");
+  await see(page, "[role=alert]", "2997-01-01 10:00:00 is in the future");
+});
+
+test("an empty comparison follows now, and a list says that it is outdated but keeps the selection", async (t) => {
+  const page = await browser.open(t, demo, "#/changes?prefix=/now/&since=5m");
+  await see(page, ".empty", "No key differs");
+  await demo.put("/now/a", "");
+  await page.getByLabel("Select /now/a").check();
+
+  await demo.put("/now/b", "");
+  await see(page, ".notice", "There are newer changes");
+  assert.ok(await page.getByLabel("Select /now/a").isChecked());
+  await press(page, "Refresh");
+  await see(page, ".comparison h1", "2 keys");
+});
+
+test("each new question is answered for a new now", async (t) => {
+  await demo.put("/asked/a", "");
+  const page = await browser.open(t, demo, "#/changes?prefix=/asked/&since=5m");
+  await see(page, ".comparison h1", "1 key");
+  await demo.put("/asked/b", "");
+  await press(page, "5 min");
+  await see(page, ".comparison h1", "2 keys");
+  await demo.put("/asked/c", "");
+  await page.getByLabel("Filter by prefix").fill("/asked");
+  await see(page, ".comparison h1", "3 keys");
+});
+
 test("a time before the first write or before the kept history is named as such", async (t) => {
   const page = await browser.open(t, demo, "#/changes?prefix=/config/&since=1d");
   await press(page, "Restore all…");

@@ -23,6 +23,14 @@ test("an uncertain time is doubted", async () => {
   assert.equal((await loadSpan(store, "7", "now")).doubt, null);
 });
 
+test("a time after the server's is refused", async () => {
+  const stamp = { revision: 7 };
+  const store = { resolve: async () => ({ at: stamp, oldest: stamp, newest: stamp, nowMs: Date.UTC(2020, 0, 1, 12) }) };
+  await assert.rejects(loadSpan(store, "2020-01-01 12:01Z", "now"), /in the future/);
+  await assert.rejects(loadSpan(store, "5m", "2020-01-01 12:01Z"), /in the future/);
+  assert.equal((await loadSpan(store, "2020-01-01 12:00Z", "now")).from, stamp);
+});
+
 test("an author's changes are grouped until a pause, whoever writes in between", () => {
   const writes = Object.entries({ 1: "a", 100: "a", 101: "b", 102: "a" });
   const differences = writes.map(([key, user]) => ({ key, last: { user, revision: Number(key), unixMs: key * 1000 } }));

@@ -1,7 +1,7 @@
 // The differences between two moments, and who has made them.
 
 import { Code } from "./gateway.js";
-import { parseMoment } from "./moment.js";
+import { parseMoment, refuseFuture } from "./moment.js";
 
 /** Changes of one author belong together unless this much time lies between them. */
 const PAUSE_MS = 30_000;
@@ -16,6 +16,7 @@ export async function loadSpan(store, since, until, signal) {
   const first = parseMoment(since);
   const last = parseMoment(until);
   const { at: to, oldest, newest, nowMs } = await store.resolve(last, signal);
+  for (const { unix_ms } of [first, last]) refuseFuture(unix_ms, nowMs);
 
   const start = await store.resolve(first, signal).catch((error) => {
     if (error.code !== Code.OUT_OF_RANGE || first.revision > newest.revision) throw error;
@@ -27,6 +28,15 @@ export async function loadSpan(store, since, until, signal) {
   if (start?.isReliable === false) doubt = "unreliable";
   else if (from.revision <= 1 && !first.revision) doubt = "empty";
   return { from, to, nowMs, isCut: !start, doubt };
+}
+
+/** Returns whether a key in the ranges may have been written after a revision. */
+export async function isChangedAfter(store, ranges, revision, signal) {
+  for (const range of ranges) {
+    const { changes, oldest } = await store.latest(range, { limit: 1, keysOnly: true }, signal);
+    if (changes[0]?.revision > revision || oldest.revision > revision) return true;
+  }
+  return false;
 }
 
 /** Returns whether the key of a difference has or had a lease. Such keys stand for running programs. */

@@ -1,5 +1,7 @@
 // Moments in history, written as for stentorctl.
 
+import { dateTime } from "./format.js";
+
 const UNITS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 const TIME = /^(?:(\d{4}-\d\d-\d\d)[T ])?(\d\d?:\d\d)(:\d\d(?:\.\d+)?)?(Z|[+-]\d\d:\d\d)?$/;
 
@@ -20,4 +22,11 @@ export function parseMoment(input, nowMs = Date.now()) {
   if (unixMs > 0) return { unix_ms: unixMs };
 
   throw new Error(`"${text}" is not a moment. Write it like 10m, 09:30, 2026-12-24 09:30, a revision, or now`);
+}
+
+/** Throws if a time is after the server's `nowMs`. The server would take it for now, but it likely means an earlier day. */
+export function refuseFuture(unixMs, nowMs) {
+  if (unixMs > nowMs) {
+    throw new Error(`${dateTime(unixMs)} is in the future: by the server's clock, it is ${dateTime(nowMs)}`);
+  }
 }

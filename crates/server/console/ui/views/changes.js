@@ -1,11 +1,11 @@
 // The view "Changes": how the keys differ between two moments, who has changed them, and the way back.
 
 import { setParams, useLoad, useScan, useSession } from "../hooks.js";
-import { groupByAuthor, hasLease, kindOf, loadSpan, tally, tallyFolders } from "../lib/changes.js";
+import { groupByAuthor, hasLease, isChangedAfter, kindOf, loadSpan, tally, tallyFolders } from "../lib/changes.js";
 import { count, dateTime, duration, moment, plural, stamp } from "../lib/format.js";
 import { acrossRanges, within } from "../lib/ranges.js";
 import { link } from "../lib/route.js";
-import { html, useMemo, useState } from "../preact.js";
+import { html, useEffect, useMemo, useRef, useState } from "../preact.js";
 import { Diff } from "../widgets/code.js";
 import { Avatar, Choice, PrefixInput, Progress } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
@@ -26,6 +26,8 @@ const OPEN_GROUPS = 6;
 const MAX_FACETS = 8;
 /** So many writes of a key are listed. */
 const MAX_WRITES = 4;
+/** The view looks for newer changes this often. */
+const POLL_MS = 2500;
 
 export function Changes({ params: { prefix = "", since = "1h", until = "now", user, leased } }) {
   const { store } = useSession();
@@ -33,23 +35,29 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
   const [restore, setRestore] = useState(null);
   const [written, setWritten] = useState(null);
 
-  // "10m" moves on, so it is resolved once: what the user has selected must stay what it was.
-  const cache = useMemo(() => ({}), [since, until, round]);
+  // "10m" and "now" move on, so they are resolved once for each question: what the user has selected must stay what it was.
+  const cache = useMemo(() => ({}), [since, until, prefix, round]);
   const { data: span, error } = useLoad(
-    async (signal) => (cache.span ??= await loadSpan(store, since, until, signal)),
+    async (signal) =>
+      (cache.span ??= { ...(await loadSpan(store, since, until, signal)), prefix, endsNow: until === "now" }),
     [cache],
   );
+  const refresh = () => setRound((round) => round + 1);
 
   function onWritten(outcome) {
     setWritten(outcome);
-    setRound((round) => round + 1);
+    refresh();
   }
 
-  function choose(event) {
+  function choose(since, until) {
+    setParams({ since, until: until === "now" ? null : until });
+    refresh();
+  }
+
+  function submit(event) {
     event.preventDefault();
     const { since, until } = Object.fromEntries(new FormData(event.target));
-    setParams({ since: since.trim(), until: until.trim() === "now" ? null : until.trim() });
-    setRound(round + 1);
+    choose(since.trim(), until.trim());
   }
 
   const field = (name, label, value) => html`
@@ -63,8 +71,8 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
     <${CurrentAlarms} />
     <section class="card toolbar span" aria-label="What to compare">
       <${PrefixInput} prefix=${prefix} label="Filter by prefix" />
-      <${Choice} label="The last" options=${PRESETS} value=${until === "now" && since} onChange=${(since) => setParams({ since, until: null })} />
-      <form onSubmit=${choose}>${field("since", "From", since)}${field("until", "to", until)}<button>Compare</button></form>
+      <${Choice} label="The last" options=${PRESETS} value=${until === "now" && since} onChange=${(since) => choose(since, "now")} />
+      <form onSubmit=${submit}>${field("since", "From", since)}${field("until", "to", until)}<button>Compare</button></form>
     </section>
     <${Problem} error=${error} />
     ${
@@ -81,19 +89,43 @@ export function Changes({ params: { prefix = "", since = "1h", until = "now", us
     ${span?.doubt === "unreliable" && html`<${Notice} tone="warning">The revision of the first moment is uncertain, for example because a clock has jumped.<//>`}
     ${
       span &&
-      html`<${Comparison} key=${JSON.stringify([span, prefix])} span=${span} prefix=${prefix} user=${user}
-        showsLeased=${Boolean(leased)} onRestore=${setRestore} />`
+      html`<${Comparison} key=${JSON.stringify(span)} span=${span} user=${user}
+        showsLeased=${Boolean(leased)} onRestore=${setRestore} onRefresh=${refresh} />`
     }
     ${restore && html`<${RestoreDialog} restore=${restore} onWritten=${onWritten} onClose=${() => setRestore(null)} />`}
   `;
 }
 
-function Comparison({ span, prefix, user, showsLeased, onRestore }) {
+/** Returns `{ nowMs, isOutdated }`: the server's time, and whether keys have changed since a span that ended "now". */
+function usePresent(span, ranges) {
+  const { store } = useSession();
+  const present = useRef(null);
+
+  async function load(signal) {
+    // The span is new at first. Asking at once would let steady writes refresh an empty list without a pause.
+    if (!present.current) return (present.current = { nowMs: span.nowMs, revision: span.to.revision });
+
+    const { newest, nowMs } = await store.resolve({}, signal);
+    let { revision, isOutdated } = present.current;
+    isOutdated ||=
+      span.endsNow && newest.revision > revision && (await isChangedAfter(store, ranges, revision, signal));
+    return (present.current = { nowMs, revision: newest.revision, isOutdated });
+  }
+  return useLoad(load, [], () => POLL_MS).data ?? { nowMs: span.nowMs };
+}
+
+function Comparison({ span, user, showsLeased, onRestore, onRefresh }) {
   const { store, access } = useSession();
+  const { prefix } = span;
   const ranges = within(access.readable, prefix);
   const options = { from: span.from.revision, to: span.to.revision, keysOnly: true };
   const read = acrossRanges(ranges, (range, signal) => store.diff(range, options, signal));
   const scan = useScan(read, [], DIFFERENCES_PER_STEP);
+
+  // A list must not move while the user reads it, but an empty one can catch up by itself.
+  const { nowMs, isOutdated } = usePresent(span, ranges);
+  const isEmpty = scan.isDone && scan.items.length === 0;
+  useEffect(() => void (isOutdated && isEmpty && onRefresh()), [isOutdated, isEmpty]);
 
   const [selected, setSelected] = useState(new Set());
   const [limit, setLimit] = useState(GROUPS_PER_STEP);
@@ -123,7 +155,7 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
     return number > 0 && html`<span class="badge ${kind}">${count(number)} ${text}</span>`;
   };
   const toGroup = (group, index) => html`
-    <${Group} key=${group.id} group=${group} span=${span} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
+    <${Group} key=${group.id} group=${group} span=${span} nowMs=${nowMs} isComplete=${scan.isDone} opens=${index < OPEN_GROUPS} selection=${selection} onRestore=${restore} />
   `;
   const hidden = scan.items.length - shown.length;
 
@@ -154,6 +186,13 @@ function Comparison({ span, prefix, user, showsLeased, onRestore }) {
             <//>`
           }
         </div>
+        ${
+          isOutdated &&
+          !isEmpty &&
+          html`<${Notice} action=${html`<button onClick=${onRefresh}>Refresh</button>`}>
+            This shows the keys as of ${moment(span.nowMs)}. There are newer changes.
+          <//>`
+        }
       </section>
     </div>
   `;
@@ -233,7 +272,7 @@ function FacetList({ title, items, children }) {
 }
 
 /** Keys that one author has changed at about the same time. */
-function Group({ group, span, isComplete, opens, selection, onRestore }) {
+function Group({ group, span, nowMs, isComplete, opens, selection, onRestore }) {
   const { user, newest, oldest, differences } = group;
   const [limit, setLimit] = useState(SMALL_GROUP);
   const keys = useMemo(() => keysToRestore(differences), [differences]);
@@ -253,7 +292,7 @@ function Group({ group, span, isComplete, opens, selection, onRestore }) {
         <${Avatar} name=${user} />
         <h2><strong>${user || "Someone"}</strong> changed ${!isComplete && "at least "}${plural(differences.length, "key")}</h2>
         <span class="muted" title=${dateTime(newest.unixMs)}>
-          ${newest.unixMs > 0 && `${duration(span.nowMs - newest.unixMs)} ago · `}${revisions}
+          ${newest.unixMs > 0 && `${duration(nowMs - newest.unixMs)} ago · `}${revisions}
         </span>
         ${
           keys.length > 0 &&

@@ -2,6 +2,7 @@
 
 import { setParams, useDraft, useLoad, useSession } from "../hooks.js";
 import { dateTime, duration, moment } from "../lib/format.js";
+import { refuseFuture } from "../lib/moment.js";
 import { html, useRef, useState } from "../preact.js";
 import { BytesInput } from "../widgets/controls.js";
 import { Icon } from "../widgets/icon.js";
@@ -75,6 +76,7 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
     try {
       // The input has seconds, and means the end of the second.
       const found = await store.resolve({ unix_ms: Math.max(unixMs + 999, 1) });
+      refuseFuture(unixMs, found.nowMs);
       goTo(found.at.revision);
       setUncertain(found.isReliable ? null : found.at.revision);
       setError(null);
