@@ -33,7 +33,7 @@ fn store_with(disk: &Disk, history: &str) -> StateStore {
         })),
         ..MemberChange::default()
     };
-    store.execute(Op::Member(arrival.into())).unwrap();
+    store.execute(Op::Member(arrival)).unwrap();
 
     for step in history.chars() {
         let op = match step.to_digit(10) {
