@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::controller::Context;
 use crate::controller::related::{Rerun, StartTrigger, Trigger};
+use crate::controller::watched::WatchedCollections;
 use crate::coordination::Campaign;
 use crate::reason::BoxError;
 use crate::typed::Collection;
@@ -24,6 +25,7 @@ pub struct Controller<'a, T, S = ()> {
     pub(super) on_start: Option<OnStart<'a, T, S>>,
     pub(super) state: Arc<S>,
     pub(super) related: Vec<StartTrigger<'a, T>>,
+    pub(super) watched: WatchedCollections,
     // The mutexes make the type `Sync`. They are never contended.
     pub(super) reruns: Mutex<Reruns<'a>>,
     pub(super) shutdown: Mutex<Shutdown>,
@@ -59,6 +61,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
             on_start: None,
             state: Arc::new(()),
             related: Vec::new(),
+            watched: Vec::new(),
             reruns: Mutex::default(),
             shutdown: Mutex::new(Box::pin(std::future::pending())),
         }
@@ -82,6 +85,7 @@ impl<'a, T: 'a> Controller<'a, T> {
             on_start,
             state: Arc::new(state),
             related: self.related,
+            watched: self.watched,
             reruns: self.reruns,
             shutdown: self.shutdown,
         }

@@ -96,7 +96,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! [`watches`](Controller::watches) reacts to collections whose keys are related in other ways.
+//! [`watches`](Controller::watches) reacts to collections whose keys are related in other ways, and lets handlers
+//! [read them](Context::watched) from memory.
 //!
 //! # Runs
 //!
@@ -179,6 +180,7 @@
 // |---|---|
 // | `builder` | the options |
 // | `related` | runs keys again when other collections change |
+// | `watched` | the copies of those collections that handlers can read |
 // | `schedule` | decides which key is run next; free of I/O, clocks and randomness |
 // | `run` | feeds the schedule with changes, and runs the handlers |
 
@@ -186,9 +188,11 @@ mod builder;
 mod related;
 mod run;
 mod schedule;
+mod watched;
 
 pub use builder::Controller;
 pub use run::{Context, Next};
+pub use watched::Watched;
 
 /// Return type for a closure that uses `?` with errors of several types; see [handlers](self#handlers).
 pub type RunResult<T = Next> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

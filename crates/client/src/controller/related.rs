@@ -1,7 +1,8 @@
 //! Runs keys again when other data changes.
 
-use std::collections::HashMap;
 use std::future::ready;
+use std::mem;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
@@ -9,6 +10,7 @@ use futures_core::stream::BoxStream;
 use futures_util::TryStreamExt as _;
 
 use crate::controller::builder::Controller;
+use crate::controller::watched::{Entries, Watched};
 use crate::transport::catch_panic_sync;
 use crate::typed::Collection;
 use crate::{DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update};
@@ -47,7 +49,8 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
                 value: (),
             })
         });
-        self.add_related(updates, |entry, _| possible_owners(entry.key()))
+        let copy = Watched::new(&owned.client);
+        self.add_related(updates, copy, |entry, _| possible_owners(entry.key()))
     }
 
     /// Runs keys again whenever a key of another collection is created, changed or deleted. The function says which: it
@@ -74,16 +77,21 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// # }
     /// ```
     ///
-    /// The handler should read the other collection from the store: another [`Reflector`] may not have the change yet.
+    /// The handler reads the other collection with [`Context::watched`](crate::controller::Context::watched), or from
+    /// the store. A [`Reflector`] of its own may not have the change yet.
+    ///
     /// Unchanged values and missed changes are treated as by [`owns`](Self::owns). The function must not block. If it
     /// panics, all keys are run.
-    pub fn watches<U, F, K>(self, other: &Collection<U>, keys: F) -> Self
+    pub fn watches<U, F, K>(mut self, other: &Collection<U>, keys: F) -> Self
     where
         U: Send + Sync + 'static,
         F: Fn(&Entry<U>, &Reflector<Entry<T>>) -> K + Send + Sync + 'a,
         K: IntoIterator<Item: IntoBytes>,
     {
-        self.add_related(other.follow(), move |entry, own_copy| {
+        let copy = Watched::new(&other.client);
+        self.watched.push(copy.clone());
+
+        self.add_related(other.follow(), copy, move |entry, own_copy| {
             keys(entry, own_copy)
                 .into_iter()
                 .map(IntoBytes::into_bytes)
@@ -91,26 +99,39 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
         })
     }
 
-    /// Adds a trigger that follows another collection. `affected_keys` maps an entry of that collection to the
-    /// controller's keys that must run again.
-    fn add_related<U: Send + 'static>(
+    /// Adds a trigger that keeps `copy` in step with another collection. `affected_keys` maps an entry of that collection
+    /// to the controller's keys that must run again.
+    fn add_related<U: Send + Sync + 'static>(
         mut self,
         mut updates: Follow<Decoded<U>>,
+        copy: Arc<Watched<U>>,
         affected_keys: impl Fn(&Entry<U>, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
     ) -> Self {
         self.related.push(Box::new(move |own_copy| {
             Box::pin(async move {
                 // The existing keys cause no reruns, since the controller runs all keys at its start.
-                let mut other = RelatedEntries {
-                    entries: HashMap::new(),
-                };
+                let mut pending = Vec::new();
                 updates
-                    .drain_until_synced(|update| drop(other.apply(update, |_| Vec::new())))
+                    .drain_until_synced(|update| pending.push(update))
                     .await?;
+                apply_all(&mut copy.entries.write(), mem::take(&mut pending), |_| {
+                    Vec::new()
+                });
 
+                // Handlers read the copy, so it changes only by whole revisions and lists.
                 let reruns = updates.try_filter_map(move |update| {
-                    let rerun = other.apply(update, |entry| affected_keys(entry, &own_copy));
-                    ready(Ok(rerun))
+                    if !matches!(update, Update::Synced(_)) {
+                        pending.push(update);
+                        return ready(Ok(None));
+                    }
+
+                    let affected_keys = |entry: &Entry<U>| affected_keys(entry, &own_copy);
+                    let rerun = apply_all(
+                        &mut copy.entries.write(),
+                        mem::take(&mut pending),
+                        affected_keys,
+                    );
+                    ready(Ok(Some(rerun)))
                 });
                 let trigger: Trigger<'a> = Box::pin(reruns);
                 Ok(trigger)
@@ -140,57 +161,63 @@ fn is_repeated_put(old: &KeyValue, new: &KeyValue) -> bool {
 
 type Decoded<U> = std::result::Result<Entry<U>, DecodeError>;
 
-/// The last good entries of a related collection.
-struct RelatedEntries<U> {
-    entries: HashMap<Bytes, Entry<U>>,
-}
+/// Applies updates to a copy, and returns the controller's keys that are affected by an old or a new entry.
+fn apply_all<U>(
+    entries: &mut Entries<U>,
+    updates: Vec<Update<Decoded<U>>>,
+    affected_keys: impl Fn(&Entry<U>) -> Vec<Bytes>,
+) -> Rerun {
+    let mut before_reset = Entries::new();
+    let mut changed = Vec::new();
+    let mut may_have_missed = false;
 
-impl<U> RelatedEntries<U> {
-    /// Applies an update, and returns the controller's keys that are affected by the old or the new entry.
-    fn apply(
-        &mut self,
-        update: Update<Decoded<U>>,
-        affected_keys: impl Fn(&Entry<U>) -> Vec<Bytes>,
-    ) -> Option<Rerun> {
-        let (pair, old) = match update {
+    for update in updates {
+        match update {
             Update::Put(Ok(new)) => {
-                let pair = new.pair.clone();
-                let old = self.entries.remove(pair.key());
-                self.entries.insert(pair.key().clone(), new);
+                let new = Arc::new(new);
+                // Remove first: `insert` would keep the old key, whose buffer also holds the old value.
+                let old = entries.remove(new.key());
+                entries.insert(new.key().clone(), new.clone());
 
-                if let Some(old) = &old
-                    && is_repeated_put(&old.pair, &pair)
+                if !old
+                    .as_ref()
+                    .is_some_and(|old| is_repeated_put(&old.pair, &new.pair))
                 {
-                    return None;
+                    changed.extend(old);
+                    changed.push(new);
                 }
-                (pair, old)
             }
             Update::Put(Err(error)) => {
                 tracing::warn!(%error, "can't decode a related value");
-                (error.pair().clone(), None)
+                let key = error.pair().key();
+                entries.extend(before_reset.remove_entry(key));
+                changed.extend(entries.get(key).cloned());
             }
-            Update::Delete(pair) => {
-                let old = self.entries.remove(pair.key());
-                (pair, old)
-            }
+            Update::Delete(pair) => changed.extend(entries.remove(pair.key())),
             Update::Reset(_) => {
-                // All keys run again, so the old entries are no longer needed to find the affected ones.
-                self.entries.clear();
-                return Some(Rerun::All);
+                before_reset.append(entries);
+                may_have_missed = true;
             }
             // Net changes omit a key that a handler created and somebody else deleted within the gap, so any key may
             // need a repair.
-            Update::Gap(_) => return Some(Rerun::All),
-            Update::Synced(_) => return None,
-        };
+            Update::Gap(_) => may_have_missed = true,
+            Update::Synced(_) => {}
+        }
+    }
 
-        let entries = old.iter().chain(self.entries.get(pair.key()));
-        match catch_panic_sync(|| entries.flat_map(affected_keys).collect()) {
-            Ok(keys) => Some(Rerun::Keys(keys)),
-            Err(error) => {
-                tracing::warn!(%error, "the keys for a related change are unknown, so all are run");
-                Some(Rerun::All)
-            }
+    if may_have_missed {
+        return Rerun::All;
+    }
+    match catch_panic_sync(|| {
+        changed
+            .iter()
+            .flat_map(|entry| affected_keys(entry))
+            .collect()
+    }) {
+        Ok(keys) => Rerun::Keys(keys),
+        Err(error) => {
+            tracing::warn!(%error, "the keys for a related change are unknown, so all are run");
+            Rerun::All
         }
     }
 }

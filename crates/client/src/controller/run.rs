@@ -11,6 +11,7 @@ use crate::controller::Controller;
 use crate::controller::builder::{OnStart, Reruns, Shutdown};
 use crate::controller::related::{Rerun, StartTrigger};
 use crate::controller::schedule::{RunOutcome, Schedule, ScheduledRun};
+use crate::controller::watched::WatchedCollections;
 use crate::coordination::{self, Campaign};
 use crate::error_policy::ErrorPolicy;
 use crate::keyspace::Namespace;
@@ -22,9 +23,6 @@ use crate::{
     Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription,
 };
 
-/// Time in which the reflector usually catches up after an election.
-const CATCH_UP_TIME: Duration = Duration::from_secs(1);
-
 /// Says when a key is run again after a successful run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Next(Option<Duration>);
@@ -32,6 +30,7 @@ pub struct Next(Option<Duration>);
 /// Information about the current run, and the controller's [state](Controller::with_state).
 pub struct Context<S = ()> {
     state: Arc<S>,
+    pub(super) watched: Arc<WatchedCollections>,
     failures: u32,
     leadership: Option<Arc<Leadership>>,
 }
@@ -51,6 +50,7 @@ struct ControllerState<'a, T, S> {
     random: Random,
     on_start: Option<OnStart<'a, T, S>>,
     state: Arc<S>,
+    watched: Arc<WatchedCollections>,
     reruns: Reruns<'a>,
     shutdown: Shutdown,
 }
@@ -103,6 +103,7 @@ impl<S> Context<S> {
     pub(super) fn without_state(self) -> Context {
         Context {
             state: Arc::new(()),
+            watched: self.watched,
             failures: self.failures,
             leadership: self.leadership,
         }
@@ -194,10 +195,12 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             let cleanup = &cleanup;
             let namespace = &self.collection.client.namespace.clone();
             let state = &self.state.clone();
+            let watched = &Arc::new(self.watched.clone());
 
             self.drive(|run, leadership| {
                 let context = Context {
                     state: Arc::clone(state),
+                    watched: Arc::clone(watched),
                     failures: run.failures,
                     leadership,
                 };
@@ -224,6 +227,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             on_start,
             state,
             related,
+            watched,
             reruns,
             shutdown,
         } = self;
@@ -234,6 +238,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             random: collection.client.core.fork_random(),
             on_start,
             state,
+            watched: Arc::new(watched),
             reruns: reruns.into_inner(),
             shutdown: shutdown.into_inner(),
         };
@@ -408,6 +413,7 @@ impl<T: Send + Sync + 'static> ControllerTerm<T> {
 
             let context = Context {
                 state: controller.state.clone(),
+                watched: controller.watched.clone(),
                 failures,
                 leadership: self.leadership(),
             };
@@ -459,27 +465,9 @@ async fn win_and_catch_up<V>(reflector: &Reflector<V>, campaign: &Campaign) -> R
 
     tokio::select! {
         caught_up = reflector.wait_for(fenced_txn.revision) => caught_up.map(|()| leadership),
-        () = poll_until_caught_up(reflector) => Ok(leadership),
         // Check only the lease. `Leadership::lost` would start a watch at the next revision, which can hold up the
         // progress notification that `wait_for` needs.
         _ = leadership.lease().doubted() => Err(Error::new(ErrorKind::LeaseLost)),
-    }
-}
-
-/// Periodically compares the reflector with the store, until it has caught up. This is the fallback if no progress
-/// notification arrives: some servers send none while a watcher of the same stream waits for the next revision, and old
-/// versions send unreliable ones.
-async fn poll_until_caught_up<V>(reflector: &Reflector<V>) {
-    loop {
-        sleep(CATCH_UP_TIME).await;
-        match reflector.wait_until_matches_store().await {
-            Ok(()) => return,
-            // The reflector itself reports errors that need an operator.
-            Err(error) => tracing::debug!(
-                error = format_args!("{error:#}"),
-                "the controller can't compare its copy"
-            ),
-        }
     }
 }
 

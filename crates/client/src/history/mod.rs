@@ -32,6 +32,7 @@
 //! | know which keys were added, changed or removed | [`diff`](History::diff) |
 //! | get every change since some time, and all later ones | [`resolve`](History::resolve), then [`Follow::resume`](crate::Follow::resume) |
 //! | put keys back as they were | [`plan_restore`](History::plan_restore), then [`apply`](RestorePlan::apply) |
+//! | make keys match given values, also on etcd | [`Client::plan_changes`] |
 //! | convert between times and revisions | [`resolve`](History::resolve) |
 //! | know how far back history goes | [`oldest`](History::oldest) |
 
@@ -42,16 +43,19 @@
 // | `calls` | the calls of the history service |
 // | `scan` | the stream that hides pages |
 // | `read` | versions, changes, lists and differences |
+// | `plan` | writes many changes, unless their keys have changed |
 // | `restore` | puts keys back |
 
 mod calls;
 mod moment;
+mod plan;
 mod read;
 mod restore;
 mod scan;
 mod version;
 
 pub use moment::{Moment, Stamp};
+pub use plan::ChangePlan;
 pub use restore::RestorePlan;
 pub use scan::Scan;
 pub use version::{Difference, Version};

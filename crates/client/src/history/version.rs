@@ -50,6 +50,18 @@ pub enum Difference {
 }
 
 impl Version {
+    /// Returns the version for a pair whose time and user are unknown.
+    pub(super) fn of(kv: KeyValue) -> Version {
+        Version {
+            value_bytes: kv.value().len() as u64,
+            kv,
+            deleted: false,
+            time: None,
+            user: None,
+            previous: None,
+        }
+    }
+
     pub(super) fn from_wire(version: historypb::Version, namespace: &Namespace) -> Result<Version> {
         Ok(Version {
             kv: namespace.pair(version.kv.ok_or_else(missing_key_error)?),

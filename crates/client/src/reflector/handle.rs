@@ -1,8 +1,10 @@
 use std::ops::RangeBounds;
 use std::sync::Arc;
+use std::time::Duration;
 
 use stentor_conventions::debug_fields;
-use tokio::time::Instant;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::reflector::ReflectBuilder;
@@ -29,8 +31,20 @@ pub struct Reflector<V = KeyValue>(Arc<Owner<V>>);
 struct Owner<V> {
     options: ReflectBuilder<V>,
     shared: Arc<SharedCopy<V>>,
+    compared: Mutex<Comparison>,
     _task: AbortOnDropHandle<()>,
 }
+
+/// The revision of the store with which the copy was last found equal.
+#[derive(Default)]
+struct Comparison {
+    revision: Revision,
+    /// How often the range had been listed. After another list, the revision may belong to a lost history.
+    lists: u64,
+}
+
+/// Time in which a progress notification usually arrives.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 
 impl<V> Reflector<V> {
     pub(super) fn start(options: ReflectBuilder<V>) -> Reflector<V>
@@ -44,6 +58,7 @@ impl<V> Reflector<V> {
         Reflector(Arc::new(Owner {
             options,
             shared,
+            compared: Mutex::default(),
             _task: AbortOnDropHandle::new(task),
         }))
     }
@@ -74,11 +89,9 @@ impl<V> Reflector<V> {
     /// Waits until the copy includes everything up to a revision, for example the revision of a write. Meanwhile, the
     /// client requests progress notifications, since there may be no changes in the range.
     ///
-    /// Progress notifications of etcd before 3.4.25 and 3.5.8 are unreliable, and some proxies drop them. In these
-    /// cases, this waits until something changes in the range.
-    ///
-    /// Servers also send none while another watch of the client waits for the next revision, as a
-    /// `Leadership` that has just been won may do. In this case, this waits for the next write to any key.
+    /// Some servers and proxies send none that can be trusted, such as etcd before 3.4.25 and 3.5.8. So after a second,
+    /// this also compares the copy with a list of the keys. If they match, it returns although the copy's
+    /// [`revision`](Self::revision) is lower.
     ///
     /// # Errors
     /// Returns the errors of [`ready`](Self::ready).
@@ -87,9 +100,36 @@ impl<V> Reflector<V> {
     /// The future is cancel safe.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
         let _waiting = self.shared().add_waiter();
-        self.shared()
-            .wait_until_true(|state, _| state.is_complete() && state.revision >= revision)
-            .await
+        let notified = self
+            .shared()
+            .wait_until_true(|state, _| state.is_complete() && state.revision >= revision);
+
+        tokio::select! {
+            biased;
+            reached = notified => reached,
+            () = self.wait_for_by_comparing(revision) => Ok(()),
+        }
+    }
+
+    /// Like [`wait_for`](Self::wait_for), without progress notifications. It outlasts errors.
+    async fn wait_for_by_comparing(&self, revision: Revision) {
+        loop {
+            sleep(COMPARISON_INTERVAL).await;
+            // One comparison serves all callers that wait, so that a slow server doesn't get a list from each.
+            let mut compared = self.0.compared.lock().await;
+            let lists = self.shared().with_state(|state| state.lists);
+            if compared.lists == lists && compared.revision >= revision && lists > 0 {
+                return;
+            }
+
+            if let Ok(Some(matched)) = self.compare_from(revision).await {
+                *compared = Comparison {
+                    lists,
+                    revision: matched,
+                };
+                return;
+            }
+        }
     }
 
     /// Waits until the copy is no longer updated, because of an error that [needs an operator](crate#errors-in-the-background)
@@ -108,19 +148,24 @@ impl<V> Reflector<V> {
         self.shared().read().get(key.as_ref()).cloned()
     }
 
-    /// Waits until the copy is at least as new as the store is now. Unlike [`wait_for`](Self::wait_for), it reads all keys
-    /// from the server, without their values, and needs no progress notification.
-    pub(crate) async fn wait_until_matches_store(&self) -> Result<()> {
+    /// Lists the keys without their values, and waits until the copy is at least as new. Returns the revision of the list,
+    /// or `None` if the store hasn't reached `first` yet.
+    async fn compare_from(&self, first: Revision) -> Result<Option<Revision>> {
         let ReflectBuilder { client, range, .. } = self.options();
-        let listing = client.list(range.clone()).keys_only().await?;
+        let list = client.list(range.clone()).keys_only();
+        if list.clone().limit(1).await?.revision() < first {
+            return Ok(None);
+        }
 
+        let listing = list.await?;
         self.shared()
             .wait_until_true(|state, store| {
                 state.is_complete()
                     && (store.revision() >= listing.revision()
                         || store.has_same_revisions(listing.pairs()))
             })
-            .await
+            .await?;
+        Ok(Some(listing.revision()))
     }
 
     /// Returns the pairs between two keys, all at one revision.

@@ -26,6 +26,16 @@ pub struct ReflectorStatus {
     pub ended: bool,
 }
 
+impl ReflectorStatus {
+    /// Returns whether a program can serve from the copy, for a readiness check. That is the case if the copy is complete,
+    /// hasn't ended, and has been out of sync for at most `grace`.
+    ///
+    /// An outage of the store hits all programs at once. So make `grace` as long as old values are better than no service.
+    pub fn is_ready(&self, grace: Duration) -> bool {
+        self.lists > 0 && !self.ended && self.out_of_sync.is_none_or(|time| time <= grace)
+    }
+}
+
 /// State reported by the task.
 #[derive(Debug, Default)]
 pub(super) struct SyncState {

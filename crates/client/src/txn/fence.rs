@@ -9,7 +9,7 @@ use crate::txn::{key, nested};
 use crate::{Result, Revision};
 
 /// Identifies one holder of a lock or leadership.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Fence {
     /// The holder's key, including its namespace.
     pub(crate) key: Bytes,

@@ -24,7 +24,7 @@ pub struct Collection<T> {
     pub(crate) client: Client,
     codec: Arc<dyn Codec<T>>,
     /// Lease for new and changed keys.
-    lease: Option<LeaseId>,
+    pub(super) lease: Option<LeaseId>,
     lossy_updates: LossyUpdates,
 }
 
@@ -518,12 +518,12 @@ impl<T: Send + Sync + 'static> Collection<T> {
             .decode(move |pair| codec.decode(pair.value()))
     }
 
-    fn encode(&self, value: &T) -> Result<Bytes> {
+    pub(super) fn encode(&self, value: &T) -> Result<Bytes> {
         self.codec.encode(value).map_err(not_encodable)
     }
 
     /// Fails if decoding and encoding a stored value loses or changes any of it.
-    fn check_round_trip(&self, stored: &KeyValue) -> Result<()> {
+    pub(super) fn check_round_trip(&self, stored: &KeyValue) -> Result<()> {
         if self.lossy_updates == LossyUpdates::Allow {
             return Ok(());
         }
@@ -545,7 +545,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
         })
     }
 
-    fn decode(&self, pair: KeyValue) -> Result<Entry<T>> {
+    pub(super) fn decode(&self, pair: KeyValue) -> Result<Entry<T>> {
         Ok(Entry::decode(pair, |pair| self.codec.decode(pair.value()))?)
     }
 }

@@ -27,6 +27,7 @@
 //! | set a value | [`put`](Collection::put), or [`create`](Collection::create) if the key must be new |
 //! | change a value that others change too | [`update`](Collection::update), [`update_or_insert`](Collection::update_or_insert) |
 //! | write only if a key has not changed since I read it | [`replace`](Collection::replace), [`delete_unchanged`](Collection::delete_unchanged) |
+//! | change several keys or collections atomically | [`within`](Collection::within) a transaction |
 //! | write only while I hold a lock or leadership | [`fenced`](Collection::fenced) |
 //!
 //! An older version of a program must not erase what a newer one has written. So `update` and `replace` fail if decoding
@@ -39,6 +40,7 @@
 // | `json` | JSON, by serde |
 // | `round_trip` | finds what a type loses of a JSON value |
 // | `collection` | reads and writes |
+// | `transaction` | reads and writes within a transaction |
 
 mod codec;
 mod collection;
@@ -46,8 +48,10 @@ mod collection;
 mod json;
 #[cfg(feature = "json")]
 mod round_trip;
+mod transaction;
 
 pub use codec::Codec;
 pub use collection::Collection;
 #[cfg(feature = "json")]
 pub use json::Json;
+pub use transaction::TransactionalCollection;

@@ -72,7 +72,8 @@ async fn restores_use_as_few_transactions_as_the_server_allows() {
     let large = "x".repeat(400_000);
     for (max_ops, keys, value, transactions) in [
         (128, 128, "x", 1),
-        (128, 300, "x", 3),
+        (128, 129, "x", 1),
+        (128, 5_000, "x", 1),
         (1_000, 300, "x", 1),
         (10, 32, "x", 4),
         (128, 5, &large, 3),
@@ -137,7 +138,7 @@ async fn concurrent_changes_are_never_overwritten() {
         let error = plan.apply().await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("\"{key}\" was changed after the restore was planned")
+            format!("\"{key}\" was changed after the plan was made")
         );
         assert_eq!(
             (error.kind(), plan.applied(), server.revision()),
@@ -148,7 +149,7 @@ async fn concurrent_changes_are_never_overwritten() {
 
 #[tokio::test(start_paused = true)]
 async fn a_large_restore_stops_at_a_conflict_and_a_new_plan_completes_it() {
-    let server = TestServer::start().await;
+    let server = TestServer::with_flags(&["--max-txn-ops=40"]).await;
     let client = server.client();
     let good = client.put_all(numbered(300, "good")).await.unwrap();
     client.put_all(numbered(300, "bad")).await.unwrap();
@@ -159,11 +160,12 @@ async fn a_large_restore_stops_at_a_conflict_and_a_new_plan_completes_it() {
         .unwrap();
     server.put("/n/0200", "other").await;
     failed(plan.apply().await, ErrorKind::Conflict);
-    assert_eq!(plan.applied(), 128);
+    // Three halvings leave parts of 37 keys.
+    assert_eq!(plan.applied(), 5 * 37);
     let now = stored(&client).await;
     assert_eq!(
-        [&now[127], &now[128], &now[200]],
-        ["/n/0127=good", "/n/0128=bad", "/n/0200=other"]
+        [&now[184], &now[185], &now[200]],
+        ["/n/0184=good", "/n/0185=bad", "/n/0200=other"]
     );
 
     let mut plan = client
@@ -172,7 +174,7 @@ async fn a_large_restore_stops_at_a_conflict_and_a_new_plan_completes_it() {
         .await
         .unwrap();
     plan.apply().await.unwrap();
-    assert_eq!(plan.applied(), 300 - 128);
+    assert_eq!(plan.applied(), 300 - 5 * 37);
     assert!(
         stored(&client)
             .await

@@ -372,6 +372,7 @@ async fn closing_the_client_ends_its_reflectors() {
         soon(copy.wait_for(Revision::MAX)).await.unwrap_err().kind(),
         ErrorKind::Closed
     );
+    assert!(!copy.status().is_ready(Duration::MAX));
     // The existing data remains readable.
     soon(copy.ready()).await.unwrap();
 }
@@ -380,7 +381,8 @@ async fn closing_the_client_ends_its_reflectors() {
 async fn an_outage_counts_from_the_last_sign_of_life() {
     let member = TestServer::of_cluster(1).await;
     let copy = member.client().reflect(KeyRange::all()).start();
-    until(|| copy.status().out_of_sync.is_none()).await;
+    assert!(!copy.status().is_ready(Duration::MAX));
+    until(|| copy.status().is_ready(Duration::ZERO)).await;
     tokio::time::sleep(Duration::from_secs(100)).await;
     // The server hangs, and connections to it remain open.
     member.network.drop_responses(true);
@@ -395,6 +397,9 @@ async fn an_outage_counts_from_the_last_sign_of_life() {
         expected.contains(&out_of_sync),
         "{out_of_sync:?} is not in {expected:?}"
     );
+
+    let status = copy.status();
+    assert!(status.is_ready(out_of_sync) && !status.is_ready(out_of_sync / 2));
 }
 
 #[tokio::test(start_paused = true)]

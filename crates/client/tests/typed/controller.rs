@@ -270,3 +270,41 @@ async fn a_handler_that_updates_an_owned_key_comes_to_rest() {
     let runs = runs_of(&server, |client, _| Box::pin(update(client))).await;
     assert_eq!(runs, [1, 1]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_finds_the_change_that_has_woken_it_in_the_watched_copy() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    server.put("/jobs/a", "1").await;
+    let images = client.json::<u32>("/images/");
+
+    let (ran, mut runs) = tokio::sync::mpsc::unbounded_channel();
+    let controller = client
+        .json::<u32>("/jobs/")
+        .controller()
+        .watches(&images, |_, _| ["a"]);
+    let handler = async |_, context: Context| -> RunResult {
+        assert!(context.watched(&client.json::<u32>("/other/")).is_err());
+        let copy = context.watched(&images)?.prefix("");
+        ran.send(copy.iter().map(|image| *image.value()).collect::<Vec<_>>())?;
+        Ok(Next::on_change())
+    };
+
+    let script = async {
+        assert!(soon(runs.recv()).await.unwrap().is_empty());
+        for version in 1..=30 {
+            let puts = ["/images/x", "/images/y"].map(|key| txn::put(key, version.to_string()));
+            client.txn().then_all(puts).await.unwrap();
+            assert_eq!(soon(runs.recv()).await.unwrap(), [version, version]);
+        }
+
+        server.put("/images/x", "invalid").await;
+        assert_eq!(soon(runs.recv()).await.unwrap(), [30, 30]);
+        server.delete("/images/x").await;
+        assert_eq!(soon(runs.recv()).await.unwrap(), [30]);
+    };
+    tokio::select! {
+        ended = controller.run(handler) => panic!("{ended:?}"),
+        () = script => {}
+    }
+}

@@ -2,6 +2,7 @@
 
 mod controller;
 mod refusals;
+mod transactions;
 mod turns;
 mod unknown;
 

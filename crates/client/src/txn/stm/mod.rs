@@ -150,7 +150,11 @@ impl<T> Stm<'_, T> {
                 ReadWriteSets::default()
             } else {
                 let value = result?;
-                match commit(&client, ended.sets).await? {
+                let fenced = Client {
+                    fences: ended.fences,
+                    ..client.clone()
+                };
+                match commit(&fenced, ended.sets).await? {
                     CommitResult::Done(revision) => {
                         return Ok(Committed {
                             value,

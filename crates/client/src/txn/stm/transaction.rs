@@ -4,8 +4,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_conventions::debug_fields;
 
-use crate::txn::get;
 use crate::txn::stm::sets::{BufferedWrite, ReadWriteSets, pairs_by_key};
+use crate::txn::{Fence, get};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the
@@ -25,6 +25,8 @@ pub(super) struct RunState {
     pub(super) sets: ReadWriteSets,
     /// True if the revision at which the run reads was compacted.
     pub(super) was_compacted: bool,
+    /// The locks that must be held at the commit.
+    pub(super) fences: Vec<Fence>,
 }
 
 impl Transaction {
@@ -32,6 +34,7 @@ impl Transaction {
         let run = Mutex::new(Some(RunState {
             sets,
             was_compacted: false,
+            fences: client.fences.clone(),
         }));
         Transaction(Arc::new(SharedRun {
             client: client.clone(),
@@ -111,6 +114,23 @@ impl Transaction {
     pub fn rollback(&self) {
         if let Some(run) = self.0.run.lock().as_mut() {
             run.sets.writes.clear();
+        }
+    }
+
+    #[cfg(feature = "typed")]
+    pub(crate) fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    /// Lets this run commit only while some locks are held.
+    #[cfg(feature = "typed")]
+    pub(crate) fn add_fences(&self, fences: &[Fence]) {
+        if let Some(run) = self.0.run.lock().as_mut() {
+            for fence in fences {
+                if !run.fences.contains(fence) {
+                    run.fences.push(fence.clone());
+                }
+            }
         }
     }
 
