@@ -25,6 +25,8 @@ pub(crate) enum Exit {
     Interrupted,
     /// A file can't be read or written.
     Io,
+    /// A dry run has found differences. etcdctl doesn't have this code.
+    Differs,
     /// The arguments are invalid.
     BadArgs,
     /// Exit code of a command that was run.
@@ -40,6 +42,7 @@ impl Exit {
             Exit::BadFeature => 4,
             Exit::Interrupted => 5,
             Exit::Io => 6,
+            Exit::Differs => 7,
             Exit::BadArgs => 128,
             Exit::Command(code) => code.into(),
         }

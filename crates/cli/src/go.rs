@@ -157,7 +157,7 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
 }
 
 /// Follows Go's `unicode.IsPrint`.
-fn is_printable(c: char) -> bool {
+pub(crate) fn is_printable(c: char) -> bool {
     match c.general_category_group() {
         GeneralCategoryGroup::Other => false,
         GeneralCategoryGroup::Separator => c == ' ',

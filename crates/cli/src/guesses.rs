@@ -14,6 +14,8 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
         &["history"],
     ),
     (&["revert"], &["undo"]),
+    (&["import", "load"], &["apply"]),
+    (&["template"], &["render"]),
     (&["tail"], &["watch"]),
     (&["follow"], &["watch", "--follow"]),
     (&["find", "grep"], &["search"]),
@@ -38,8 +40,8 @@ const ADVICE: &[(&[&str], &str)] = &[
         "`history --since 10m` lists changes with their users",
     ),
     (
-        &["backup", "dump", "export", "save"],
-        "`snapshot save FILE` saves a backup, and `get --prefix ''` prints all keys",
+        &["backup", "dump", "save"],
+        "`snapshot save FILE` saves a backup, and `export PREFIX` writes keys as text",
     ),
     (
         &["hashkv", "hash"],
@@ -58,8 +60,8 @@ const ADVICE: &[(&[&str], &str)] = &[
         "`compaction 1h` deletes all history that is older than an hour",
     ),
     (
-        &["edit", "update", "create", "mk"],
-        "`put KEY VALUE` or `put KEY < FILE` writes a key",
+        &["update", "create", "mk"],
+        "`put KEY VALUE`, `put KEY < FILE` and `edit KEY` write a key",
     ),
     (
         &["cp", "copy", "mv", "rename"],

@@ -6,6 +6,7 @@ use clap::Command;
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[&str])] = &[
     ("keys", &["get", "ls", "search", "put", "del", "txn", "watch"]),
+    ("configuration", &["export", "apply", "edit", "render"]),
     ("the history", &["history", "diff", "undo", "restore-keys", "compaction"]),
     ("leases, locks and elections", &["lease", "lock", "elect"]),
     ("inspecting a cluster", &["status", "doctor", "endpoint", "top", "watchers", "relay", "log", "check"]),

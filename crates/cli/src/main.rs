@@ -50,6 +50,7 @@ mod os;
 mod password;
 mod print;
 mod progress;
+mod replacement;
 mod screen;
 mod session;
 mod table;

@@ -72,6 +72,14 @@ pub(crate) fn make_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Creates a temporary folder that only its owner can enter. The caller has to remove it.
+pub(crate) fn private_temporary_folder(prefix: &str) -> io::Result<PathBuf> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    Ok(builder.prefix(prefix).tempdir()?.keep())
+}
+
 /// Creates a file that disappears when it is closed. On Linux, it needs no writable directory.
 pub(crate) fn unnamed_file() -> io::Result<File> {
     #[cfg(target_os = "linux")]

@@ -23,6 +23,11 @@ pub(crate) fn count_bar(total: u64, label: &'static str) -> ProgressBar {
     bar(total, "{msg} [{bar:40}] {pos}/{len} {per_sec} {eta}").with_message(label)
 }
 
+/// Creates a line that counts items whose number isn't known beforehand.
+pub(crate) fn counter(label: &'static str) -> ProgressBar {
+    bar(u64::MAX, "{spinner} {pos} {msg}").with_message(label)
+}
+
 /// Creates a bar that counts bytes, with a length that is set later.
 pub(crate) fn bytes_bar(label: &'static str) -> ProgressBar {
     bar(

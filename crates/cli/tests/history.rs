@@ -450,7 +450,7 @@ fn restore(store: &Broken, meanwhile: Option<&str>, answer: &str) -> (i32, Strin
     if meanwhile.is_some() {
         let shown = read_until(
             &terminal,
-            "Error: \"/app/tmp\" was changed after the restore was planned",
+            "Error: \"/app/tmp\" was changed after the plan was made",
         );
         assert!(shown.contains("Stopped after 0 of 3 keys."), "{shown}");
     }
@@ -472,8 +472,7 @@ fn restore_keys_asks_on_a_terminal_and_keeps_changes_made_meanwhile() {
 fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
     let store = Broken(stentor(&[]));
     store.ok("put /app/a good");
-    // This value is so large that it needs a transaction of its own.
-    store.ok_with_input("put /app/b", &"x".repeat(1_200_000));
+    store.ok_with_input("put /app/b", "deleted later");
 
     let good = store.keys();
     store.ok("put /app/a broken");
@@ -487,7 +486,7 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
             start_on_terminal(&proxy.endpoint(), "restore-keys --prefix /app/ --at 3");
         read_until(&terminal, "[y/N] ");
 
-        // The first transaction is applied, but the command waits for its response.
+        // The transaction is applied, but the command waits for its response.
         proxy.drop_responses(true);
         writeln!(terminal, "y").unwrap();
         let watch = format!("watch /app/a --rev {}", base + 1);
@@ -520,7 +519,7 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
         );
 
         assert!(!child.wait().unwrap().success());
-        assert!(store.keys() == "/app/a\ngood\n", "{signal:?}");
+        assert!(store.keys() == good, "{signal:?}");
 
         for (advice, expected) in [(finish, &good), (undo, &broken)] {
             Tool::ours().ok("", &words(&format!("{advice} --yes")));

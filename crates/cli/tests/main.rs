@@ -8,6 +8,7 @@
 mod accounts;
 mod certificates;
 mod compare;
+mod configuration;
 mod defaults;
 mod etcdutl;
 mod failover;
@@ -22,6 +23,7 @@ mod member_set;
 mod members;
 mod operations;
 mod read_only;
+mod render;
 mod restarts;
 mod shell_agent;
 mod stentor_only;

@@ -1,7 +1,8 @@
-//! Runs a command for each event of a watch, or while a lock is held.
+//! Runs the commands of users, for example for each event of a watch, or while a lock is held.
 
 use std::ffi::OsString;
 use std::io;
+use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
 use crate::failure::io_text;
@@ -87,6 +88,25 @@ impl Exec {
                 go::quote(program.as_bytes())
             )
         }
+    }
+}
+
+/// Returns the command that lets the system's shell run a line. That line must not contain keys or values.
+pub(crate) fn shell(line: &str) -> Command {
+    let mut command = Command::new(if cfg!(windows) { "cmd" } else { "sh" });
+    #[cfg(unix)]
+    command.args(["-c", line]);
+    #[cfg(windows)]
+    std::os::windows::process::CommandExt::raw_arg(&mut command, format!("/S /C \"{line}\""));
+    command
+}
+
+/// Quotes a path for a line of [`shell`].
+pub(crate) fn quote_path(path: &Path) -> String {
+    if cfg!(windows) {
+        format!("\"{}\"", path.display())
+    } else {
+        crate::escape::shell(path.as_os_str().as_encoded_bytes())
     }
 }
 

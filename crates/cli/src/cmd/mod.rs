@@ -6,6 +6,7 @@ mod cert;
 mod check;
 mod compaction;
 mod completion;
+mod config;
 mod coordination;
 mod defrag;
 mod del;
@@ -25,6 +26,7 @@ mod mirror;
 mod move_leader;
 mod put;
 mod relay;
+mod render;
 mod role;
 mod search;
 mod snapshot;
@@ -60,6 +62,10 @@ pub(crate) enum CtlCommand {
     Del(del::DelArgs),
     Txn(txn::TxnArgs),
     Watch(watch::WatchArgs),
+    Export(config::export::ExportArgs),
+    Apply(config::apply::ApplyArgs),
+    Edit(config::edit::EditArgs),
+    Render(render::RenderArgs),
     History(history::list::HistoryArgs),
     Diff(history::diff::DiffArgs),
     Undo(history::undo::UndoArgs),
@@ -158,6 +164,10 @@ fn start(command: CtlCommand, session: &Session) -> LocalBoxFuture<'_, Result<()
         CtlCommand::Del(args) => Box::pin(args.run(session)),
         CtlCommand::Txn(args) => Box::pin(args.run(session)),
         CtlCommand::Watch(args) => Box::pin(args.run(session)),
+        CtlCommand::Export(args) => Box::pin(args.run(session)),
+        CtlCommand::Apply(args) => Box::pin(args.run(session)),
+        CtlCommand::Edit(args) => Box::pin(args.run(session)),
+        CtlCommand::Render(args) => Box::pin(args.run(session)),
         CtlCommand::History(args) => Box::pin(args.run(session)),
         CtlCommand::Diff(args) => Box::pin(args.run(session)),
         CtlCommand::Undo(args) => Box::pin(args.run(session)),
@@ -198,10 +208,14 @@ fn start(command: CtlCommand, session: &Session) -> LocalBoxFuture<'_, Result<()
 /// messages stay the same as etcdctl's.
 fn permission_advice(command: &CtlCommand) -> Option<&'static str> {
     Some(match command {
-        CtlCommand::Ls(_) | CtlCommand::History(_) | CtlCommand::Diff(_) => {
+        CtlCommand::Ls(_)
+        | CtlCommand::Export(_)
+        | CtlCommand::Render(_)
+        | CtlCommand::History(_)
+        | CtlCommand::Diff(_) => {
             "This needs permission to read the whole range. Name a key or a prefix that you may read."
         }
-        CtlCommand::Undo(_) | CtlCommand::RestoreKeys(_) => {
+        CtlCommand::Apply(_) | CtlCommand::Undo(_) | CtlCommand::RestoreKeys(_) => {
             "This needs permission to read the whole range, and to write the keys that differ. Name a key or a prefix \
              for which you have both."
         }

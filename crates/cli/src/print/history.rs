@@ -5,10 +5,10 @@ mod structured;
 use std::time::SystemTime;
 
 use console::style;
-use stentor_client::history::{Difference, RestorePlan, Stamp, Version};
+use stentor_client::history::{ChangePlan, Difference, RestorePlan, Stamp, Version};
 use stentor_client::{KeyValue, LeaseId, Revision};
 
-pub(crate) use structured::{diff_json, pair_message, restore_json, versions_json};
+pub(crate) use structured::{diff_json, pair_message, plan_json, restore_json, versions_json};
 
 use super::{OutputFormat, Printer, size};
 use crate::table::TextTable;
@@ -107,7 +107,37 @@ impl Printer {
             out += &self.difference_entry(action, change, None, shows_values);
         }
 
-        for skipped in plan.skipped() {
+        out + &self.skipped_keys(plan.skipped())
+    }
+
+    /// Formats what `apply` would do.
+    pub(crate) fn change_plan(&self, plan: &ChangePlan, shows_values: bool) -> String {
+        const ACTIONS: [&str; 3] = ["create", "change", "delete"];
+
+        let mut out = String::new();
+        let mut counts = [0; 3];
+        for change in plan.changes() {
+            let action = match change {
+                Difference::Added(_) => 0,
+                Difference::Changed { .. } => 1,
+                Difference::Removed { .. } => 2,
+            };
+            counts[action] += 1;
+            out += &self.difference_entry(ACTIONS[action], change, None, shows_values);
+        }
+
+        let summary = match counts {
+            [0, 0, 0] => "Nothing to change.\n".to_owned(),
+            [created, changed, deleted] => {
+                format!("{created} to create, {changed} to change, {deleted} to delete.\n")
+            }
+        };
+        out + &self.skipped_keys(plan.skipped()) + &summary
+    }
+
+    fn skipped_keys(&self, differences: &[Difference]) -> String {
+        let mut out = String::new();
+        for skipped in differences {
             let has_lease = skipped
                 .before()
                 .is_some_and(|current| current.kv.lease().is_some());
@@ -147,7 +177,11 @@ impl Printer {
     }
 
     /// Formats the changes of a key's value and lease as indented lines.
-    fn value_changes(&self, before: Option<&KeyValue>, after: Option<&KeyValue>) -> String {
+    pub(crate) fn value_changes(
+        &self,
+        before: Option<&KeyValue>,
+        after: Option<&KeyValue>,
+    ) -> String {
         let old = before.map_or(&[][..], |pair| pair.value());
         let new = after.map_or(&[][..], |pair| pair.value());
         let mut lines = if self.hex {

@@ -19,7 +19,8 @@ mod watchers;
 pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, alarm_name};
 pub(crate) use history::{
-    diff_json, origin, pair_message, restore_json, stamp, versions_json, warn_if_unreliable,
+    diff_json, origin, pair_message, plan_json, restore_json, stamp, versions_json,
+    warn_if_unreliable,
 };
 pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
@@ -173,6 +174,14 @@ pub(crate) fn size(bytes: u64) -> String {
         value.round()
     };
     format!("{rounded} {}", UNITS[power as usize])
+}
+
+pub(crate) fn format_key_count(key_count: usize) -> String {
+    if key_count == 1 {
+        "1 key".to_owned()
+    } else {
+        format!("{key_count} keys")
+    }
 }
 
 /// Returns whether the output goes to a terminal, rather than to a script that may expect exactly etcdctl's output.

@@ -1,5 +1,4 @@
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
 
 use stentor_client::Revision;
 use stentor_client::history::{Moment, RestorePlan};
@@ -7,8 +6,9 @@ use stentor_client::history::{Moment, RestorePlan};
 use super::selection::key_or_prefix;
 use crate::cmd::{PREFIX_FLAG_HINT, bytes};
 use crate::failure::{CliFailure, Exit, Result};
+use crate::input::confirm;
 use crate::interrupts::Interrupts;
-use crate::print::{OutputFormat, restore_json, show, show_styled, stamp};
+use crate::print::{OutputFormat, format_key_count, restore_json, show, show_styled, stamp};
 use crate::progress::with_spinner;
 use crate::session::Session;
 use crate::{escape, moment};
@@ -46,8 +46,8 @@ pub(super) struct RestoreFlags {
 
 const DETAILS: &str = "\
 Shows what it would change, and asks for confirmation. The old values are written as new revisions, so watchers \
-see them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to 128 \
-keys and about 1 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to \
+see them, and the restore can be undone. It is a single transaction if the server allows that: by default, up to \
+1.5 MiB. It stops if another client changes one of the keys meanwhile. Keys with a lease belong to \
 running programs, and are skipped. A time is refused if its revision is uncertain, for example after a clock has \
 jumped.";
 
@@ -205,37 +205,4 @@ async fn apply(plan: &mut RestorePlan, recovery_advice: &str) -> Result<Revision
         );
     }
     applied
-}
-
-/// Asks a question on the terminal, and fails unless the answer is yes.
-async fn confirm(question: &str) -> Result<()> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliFailure::args(
-            "nothing was changed: without a terminal, confirm with `--yes`",
-        ));
-    }
-
-    eprint!("{question} [y/N] ");
-    // Another thread waits for the answer, so that connections stay alive meanwhile.
-    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
-    let answer = answer
-        .await
-        .map_err(std::io::Error::other)??
-        .unwrap_or_default();
-
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliFailure::new(
-            Exit::Interrupted,
-            "not confirmed; nothing was changed",
-        )),
-    }
-}
-
-pub(super) fn format_key_count(key_count: usize) -> String {
-    if key_count == 1 {
-        "1 key".to_owned()
-    } else {
-        format!("{key_count} keys")
-    }
 }

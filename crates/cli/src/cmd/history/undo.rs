@@ -1,14 +1,16 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use stentor_client::admin::Access;
 use stentor_client::history::{Difference, History, RestorePlan, Version};
-use stentor_client::{KeyRange, Revision};
+use stentor_client::{ErrorKind, KeyRange, Revision};
+use stentor_proto::introspectionpb::ReadAccessRequest;
 
-use super::restore_keys::{RestoreFlags, format_key_count};
+use super::restore_keys::RestoreFlags;
 use super::selection::KeySelection;
 use crate::cmd::bytes;
 use crate::failure::{CliFailure, Result};
-use crate::print::{OutputFormat, origin, show};
+use crate::print::{OutputFormat, format_key_count, origin, show};
 use crate::progress::with_spinner;
 use crate::session::Session;
 
@@ -16,8 +18,8 @@ use crate::session::Session;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 For each key that the revision changed, restores the state from just before that revision. The safeguards of restore-keys \
-apply. If one of the keys has been changed again since, nothing is undone. Without KEY, you need permission to read \
-all keys.
+apply. If one of the keys has been changed again since, nothing is undone. Without KEY, it considers all keys that \
+you may read.
 
 Examples:
   stentorctl history --since 10m     find the revision
@@ -43,18 +45,17 @@ impl UndoArgs {
         let history = session.long_running().client()?.history();
         let revision = self.revision(&history, session).await?;
 
-        let scan = history.diff(self.keys.range(), revision.previous(), revision);
-        let original = with_spinner("reading the change", scan.read_all()).await?;
-        let (Some(first), Some(last)) = (original.first(), original.last()) else {
+        let reading = self.read_change(&history, revision, session);
+        let (original, ranges) = with_spinner("reading the change", reading).await?;
+        let Some(first) = original.first() else {
             let message = format!(
                 "revision {revision} has changed none of these keys: `history` lists those that have"
             );
             return Err(CliFailure::error(message));
         };
 
-        // Plan to restore the smallest range that covers the changed keys, and then drop the other keys in it.
-        let range = KeyRange::interval(first.key(), [&last.key()[..], b"\0"].concat());
-        let planning = history.plan_restore(range.clone(), revision.previous());
+        // The ranges may have further keys, which are dropped from the plan.
+        let planning = history.plan_restore_all(ranges.clone(), revision.previous());
         let mut plan = with_spinner("comparing", planning).await?;
         restrict_to_change(&mut plan, &original, revision, session)?;
 
@@ -78,18 +79,35 @@ impl UndoArgs {
         ))?;
 
         // Suggest another `undo` only if the whole plan was applied in one revision. A large plan takes several.
-        let last_revision_changes = history
-            .diff(range, undo_revision.previous(), undo_revision)
-            .keys_only()
-            .read_all()
-            .await;
-        if last_revision_changes.is_ok_and(|changes| changes.len() == plan.changes().len()) {
+        let last_revision = changes_of(&history, ranges, undo_revision).await;
+        if last_revision.is_ok_and(|(changes, _)| changes.len() == plan.changes().len()) {
             show(format!(
                 "To undo this:\n  {}\n",
                 self.command(undo_revision, session)
             ))?;
         }
         Ok(())
+    }
+
+    /// Returns the [changes](changes_of) of a revision to the selected keys. If the user has selected all, but may not
+    /// read all, returns the changes to those that the user may read.
+    async fn read_change(
+        &self,
+        history: &History,
+        revision: Revision,
+        session: &Session,
+    ) -> Result<(Vec<Difference>, Vec<KeyRange>)> {
+        match changes_of(history, vec![self.keys.range()], revision).await {
+            Err(error)
+                if error.kind() == ErrorKind::PermissionDenied && self.keys.key().is_empty() =>
+            {
+                eprintln!(
+                    "You may not read all keys. If revision {revision} has also changed others, those stay as they are."
+                );
+                Ok(changes_of(history, readable_ranges(session).await?, revision).await?)
+            }
+            changes => Ok(changes?),
+        }
     }
 
     /// Returns the command line that undoes a revision for the same keys.
@@ -127,6 +145,50 @@ impl UndoArgs {
             origin(&last_version)
         )))
     }
+}
+
+/// Returns the changes that a revision has made within some ranges, in key order, and the smallest parts of those ranges
+/// that cover them.
+async fn changes_of(
+    history: &History,
+    ranges: Vec<KeyRange>,
+    revision: Revision,
+) -> stentor_client::Result<(Vec<Difference>, Vec<KeyRange>)> {
+    let mut changes = Vec::new();
+    let mut covering = Vec::new();
+    for range in ranges {
+        let in_range = history
+            .diff(range, revision.previous(), revision)
+            .read_all()
+            .await?;
+        if let (Some(first), Some(last)) = (in_range.first(), in_range.last()) {
+            covering.push(KeyRange::interval(
+                first.key(),
+                [&last.key()[..], b"\0"].concat(),
+            ));
+        }
+        changes.extend(in_range);
+    }
+
+    // The ranges may overlap.
+    changes.sort_by(|one, other| one.key().cmp(other.key()));
+    changes.dedup_by(|one, other| one.key() == other.key());
+    Ok((changes, covering))
+}
+
+/// Returns the ranges that the roles of the user may read.
+async fn readable_ranges(session: &Session) -> Result<Vec<KeyRange>> {
+    // Only the server knows the user of a certificate or a token.
+    let caller = session.call(ReadAccessRequest::default()).await?.caller;
+    let client = session.client()?;
+
+    let mut ranges = Vec::new();
+    for role in client.user_get(caller.unwrap_or_default().name).await? {
+        let permissions = client.role_get(role).await?.into_iter();
+        let readable = permissions.filter(|permission| permission.access != Access::Write);
+        ranges.extend(readable.map(|permission| permission.range));
+    }
+    Ok(ranges)
 }
 
 /// Restricts a plan to the keys in `original`, the changes made by `revision`. Fails if one of those keys no longer has

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde::Serialize;
-use stentor_client::history::{Difference, RestorePlan, Stamp, Version};
+use stentor_client::history::{ChangePlan, Difference, RestorePlan, Stamp, Version};
 use stentor_client::{KeyValue, LeaseId, Revision};
 use stentor_proto::mvccpb;
 
@@ -70,6 +70,32 @@ pub(crate) fn restore_json(plan: &RestorePlan, revision: Option<Revision>) -> St
         skipped: plan.skipped().iter().map(difference).collect(),
         applied: plan.applied(),
         revision: revision.map_or(0, Revision::get),
+    })
+}
+
+#[derive(Serialize)]
+struct PlanJson {
+    differences: Vec<DifferenceJson>,
+    skipped: Vec<DifferenceJson>,
+    applied: usize,
+    revisions: Vec<i64>,
+}
+
+/// Formats the plan of `apply`, with the revisions that it has written.
+pub(crate) fn plan_json(plan: &ChangePlan, revisions: &[Revision], shows_values: bool) -> String {
+    let convert = |change| {
+        let mut converted = difference(change);
+        if !shows_values {
+            (converted.before, converted.after) = (None, None);
+        }
+        converted
+    };
+
+    json::line(PlanJson {
+        differences: plan.changes().iter().map(convert).collect(),
+        skipped: plan.skipped().iter().map(convert).collect(),
+        applied: plan.applied(),
+        revisions: revisions.iter().map(|revision| revision.get()).collect(),
     })
 }
 
