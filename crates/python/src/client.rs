@@ -12,6 +12,7 @@ use stentor_client::{self as client, Conditional, LeaseId, Position, Result};
 use crate::arguments::{Data, Integer, Range, Seconds};
 use crate::connection::Connection;
 use crate::coordination::{Guard, Lease, Ownership, Registration};
+use crate::copy::NativeReflector;
 use crate::errors::raise;
 use crate::pairs::Pair;
 use crate::runtime;
@@ -229,6 +230,10 @@ impl Client {
         let position = resume.map(str::parse::<Position>).transpose();
         let position = position.map_err(|error| raise(py, error))?;
         streams::follow(self.client()?.follow(range.keys()).resume(position))
+    }
+
+    fn reflect(&self, range: &Range) -> PyResult<NativeReflector> {
+        NativeReflector::start(&self.client()?, range.keys())
     }
 
     fn lease(&self, ttl: Seconds) -> PyResult<Source> {

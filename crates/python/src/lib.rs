@@ -14,6 +14,7 @@
 // | `log` | passes the client's warnings on |
 // | `txn` | transactions |
 // | `streams` | scans, watches and follows |
+// | `copy` | the reflector behind a copy |
 // | `coordination` | leases, registrations, locks and leaderships |
 // | `connection` | gives each process its own Rust client |
 // | `builder`, `client` | the client and its settings |
@@ -23,6 +24,7 @@ mod builder;
 mod client;
 mod connection;
 mod coordination;
+mod copy;
 mod errors;
 mod log;
 mod notifier;
@@ -41,6 +43,7 @@ mod native {
         builder::Builder,
         client::Client,
         coordination::{Lease, Ownership, Registration},
+        copy::NativeReflector,
         log::subscribe_to_log,
         notifier::Notifier,
         pairs::{Delete, KeyValue, Put},

@@ -30,6 +30,9 @@ def evaluate(call):
         "client.delete()",
         "client.delete('key', prefix='key')",
         "client.follow('key', resume=5)",
+        "client.copy('key', decode=str)",
+        "client.copy('key', decode=bool)",
+        "client.copy('key').wait(1)",
         "client.txn(when=[True])",
         "client.txn(then=[txn.exists('key')])",
         "txn.exists('a') and txn.exists('b')",
@@ -191,4 +194,6 @@ def test_both_clients_have_the_same_documented_names_and_parameters(name):
     for member, twin in zip(blocking.values(), twins.values(), strict=True):
         assert member.__doc__ and twin.__doc__
         if callable(member):
-            assert inspect.signature(member).parameters == inspect.signature(twin).parameters
+            # Each generic method has type variables of its own, so compare the texts.
+            parameters = [str(inspect.signature(each).parameters) for each in (member, twin)]
+            assert parameters[0] == parameters[1]

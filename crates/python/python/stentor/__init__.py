@@ -11,6 +11,7 @@ Start with `Client`, or with `AsyncClient` for asyncio:
 from . import _native, txn
 from ._async_client import AsyncClient
 from ._client import Client
+from ._copies import AsyncChanges, AsyncCopy, Changes, Copy
 from ._errors import (
     Closed,
     Compacted,
@@ -35,12 +36,24 @@ from ._errors import (
 from ._leases import AsyncLease, AsyncRegistration, Lease, Registration
 from ._locks import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from ._native import Delete, KeyValue, Put
-from ._results import Event, FollowStatus, Gap, Listing, Reset, Synced, TxnResult, Update
+from ._results import (
+    CopyStatus,
+    Event,
+    FollowStatus,
+    Gap,
+    Listing,
+    Reset,
+    Synced,
+    TxnResult,
+    Update,
+)
 from ._settings import Tls
 from ._streams import AsyncFollow, AsyncStream, AsyncWatch, Follow, Stream, Watch
 
 __all__ = [
+    "AsyncChanges",
     "AsyncClient",
+    "AsyncCopy",
     "AsyncElection",
     "AsyncFollow",
     "AsyncLeadership",
@@ -49,10 +62,13 @@ __all__ = [
     "AsyncRegistration",
     "AsyncStream",
     "AsyncWatch",
+    "Changes",
     "Client",
     "Closed",
     "Compacted",
     "Conflict",
+    "Copy",
+    "CopyStatus",
     "Delete",
     "Election",
     "Error",

@@ -1,6 +1,6 @@
 """The client for asyncio."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from ._arguments import (
@@ -15,6 +15,7 @@ from ._arguments import (
     txn_parts,
 )
 from ._contexts import AsyncContext, Opening
+from ._copies import AsyncCopy
 from ._leases import AsyncLease, AsyncRegistration
 from ._locks import AsyncElection, AsyncLock
 from ._native import Condition, KeyValue, Operation, Range
@@ -182,6 +183,22 @@ class AsyncClient(BaseClient, AsyncContext):
         return AsyncFollow(
             *self._native.follow(key_or_range(key, prefix, start, end), position(resume))
         )
+
+    def copy[T = bytes](
+        self,
+        key: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+    ) -> AsyncCopy[T]:
+        """Returns a mapping that stays equal to some keys, across outages, restores and forks.
+
+        Use it with `await` or `async with`. See `Client.copy` for the details.
+        """
+        keys = key_or_range(key, prefix, start, end)
+        return AsyncCopy(partial(self._native.reflect, keys), decode)
 
     def lease(self, ttl: Duration) -> Opening[AsyncLease]:
         """Grants a lease that renews itself until it is revoked, or the client is closed.

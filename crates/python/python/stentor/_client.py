@@ -1,6 +1,6 @@
 """The blocking client. Its docstrings also apply to `AsyncClient`."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from ._arguments import (
@@ -15,6 +15,7 @@ from ._arguments import (
     txn_parts,
 )
 from ._contexts import Context
+from ._copies import Copy
 from ._leases import Lease, Registration
 from ._locks import Election, Lock
 from ._native import Condition, KeyValue, Operation, Range
@@ -209,6 +210,27 @@ class Client(BaseClient, Context):
                 `status.ended`, the stream keeps trying, and you may go on iterating.
         """
         return Follow(*self._native.follow(key_or_range(key, prefix, start, end), position(resume)))
+
+    def copy[T = bytes](
+        self,
+        key: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        end: Data | None = None,
+        decode: Callable[[bytes], T] = bytes,  # type: ignore[assignment]
+    ) -> Copy[T]:
+        """Returns a mapping that stays equal to some keys, across outages, restores and forks.
+
+        Its values are what `decode` makes of their bytes, such as `json.loads` or `int`. If that
+        raises an exception, the key keeps its last good value. `decode` must not block.
+
+        The first read in each process waits up to 2 seconds for the keys. During an outage, reads
+        return the last values, and `status` says how old they are. Until a copy has had any
+        values, they raise `Unavailable`.
+        """
+        keys = key_or_range(key, prefix, start, end)
+        return Copy(partial(self._native.reflect, keys), decode)
 
     def lease(self, ttl: Duration) -> Lease:
         """Grants a lease that renews itself until it is revoked, or the client is closed.

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._arguments import Data
+from ._arguments import Data, Duration, seconds
 from ._errors import Conflict, Error
 from ._native import Delete, KeyValue, Put
 
@@ -80,6 +80,29 @@ class FollowStatus:
     """The last error, which may have been resolved since."""
     ended: bool = False
     """Whether the stream was closed, or has ended with a permanent error."""
+
+
+@dataclass(frozen=True, slots=True)
+class CopyStatus:
+    """Whether a copy is up to date."""
+
+    revision: int = 0
+    """The revision of its values, or 0 if it has never had any."""
+    out_of_sync: float | None = None
+    """Seconds since they were last known to be up to date, or None while they are."""
+    last_error: Error | None = field(default=None, compare=False)
+    """The last error, which may have been resolved since."""
+    ended: bool = False
+    """Whether the copy was closed, or has ended with a permanent error."""
+
+    def is_ready(self, grace: Duration) -> bool:
+        """Whether the copy has values, hasn't ended, and was up to date at most `grace` ago.
+
+        An outage of the store hits all programs at once. So make `grace` as long as old values
+        are better than no service.
+        """
+        is_recent = (self.out_of_sync or 0) <= seconds("grace", grace)
+        return self.revision != 0 and not self.ended and is_recent
 
 
 # Plain unions, since `isinstance` refuses an alias that is declared with `type`.
