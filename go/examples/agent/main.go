@@ -9,24 +9,16 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"log"
 	"os"
-	"strconv"
 	"strings"
-	"time"
-
-	"go.etcd.io/etcd/client/pkg/v3/transport"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 
 	"stentor.example/go/follow"
+	"stentor.example/go/fromenv"
 )
 
 const prefix = "/task/17/"
@@ -35,7 +27,7 @@ func main() {
 	if len(os.Args) != 2 {
 		log.Fatal("usage: agent DIR")
 	}
-	client, err := clientv3.New(configFromEnv())
+	client, err := fromenv.NewClient()
 	must(err)
 
 	// The state is as confidential as the keys.
@@ -125,49 +117,4 @@ func must(err error) {
 	if err != nil {
 		log.Fatal(err)
 	}
-}
-
-// configFromEnv reads stentorctl's variables. Your program probably has a client
-// already.
-func configFromEnv() clientv3.Config {
-	endpoints := cmp.Or(os.Getenv("ETCDCTL_ENDPOINTS"), "127.0.0.1:2379")
-	reconnect := backoff.DefaultConfig
-	reconnect.MaxDelay = 2 * time.Second
-	config := clientv3.Config{
-		Endpoints: strings.Fields(strings.ReplaceAll(endpoints, ",", " ")),
-		Username:  os.Getenv("ETCDCTL_USER"),
-		Password:  os.Getenv("ETCDCTL_PASSWORD"),
-		// The package follow logs each fault, which clientv3 would only repeat.
-		Logger: zap.NewNop(),
-		// Leave a member that has fallen silent. gRPC allows no less than 10 s.
-		DialKeepAliveTime:    10 * time.Second,
-		DialKeepAliveTimeout: 3 * time.Second,
-		// Connect again soon after an outage, however long it was.
-		DialOptions: []grpc.DialOption{
-			grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
-		},
-	}
-	if config.Password == "" {
-		config.Username, config.Password, _ = strings.Cut(config.Username, ":")
-	}
-
-	files := transport.TLSInfo{
-		TrustedCAFile: fileFromEnv("ETCDCTL_CACERT", "ca.crt"),
-		CertFile:      fileFromEnv("ETCDCTL_CERT", "tls.crt"),
-		KeyFile:       fileFromEnv("ETCDCTL_KEY", "tls.key"),
-	}
-	allowsPlainText, err := strconv.ParseBool(cmp.Or(os.Getenv("ETCDCTL_INSECURE_TRANSPORT"), "true"))
-	must(err)
-	if files.TrustedCAFile != "" || !files.Empty() || !allowsPlainText || strings.Contains(endpoints, "https://") {
-		config.TLS, err = files.ClientConfig()
-		must(err)
-	}
-	return config
-}
-
-func fileFromEnv(variable, file string) string {
-	if dir := os.Getenv("ETCDCTL_CERT_DIR"); dir != "" {
-		return cmp.Or(os.Getenv(variable), dir+"/"+file)
-	}
-	return os.Getenv(variable)
 }

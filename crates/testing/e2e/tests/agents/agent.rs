@@ -16,9 +16,10 @@ use stentor_harness::{programs, skip};
 use tempfile::TempDir;
 
 use super::fleet::FOREIGN_TASK;
-use super::store::{Tasks, Variables};
+use super::store::{PREFIX, Tasks, Variables, task_name};
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/guides/agents");
+const COPY_TEMPLATE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agents/copies/copy.j2");
 const GO_LIBRARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../go");
 
 /// Runs its arguments, and kills their process group when its input ends, so that they can't outlive a killed test.
@@ -41,10 +42,14 @@ pub(super) enum Agent {
     /// The same program, with the oldest version of clientv3 that the library supports.
     GoOldest,
     Browser,
+    Render,
+    RustCopy,
+    PythonCopy,
+    GoCopy,
 }
 
 impl Agent {
-    pub(super) const ALL: [Agent; 7] = [
+    pub(super) const ALL: [Agent; 11] = [
         Agent::Rust,
         Agent::Shell,
         Agent::Python,
@@ -52,6 +57,10 @@ impl Agent {
         Agent::Go,
         Agent::GoOldest,
         Agent::Browser,
+        Agent::Render,
+        Agent::RustCopy,
+        Agent::PythonCopy,
+        Agent::GoCopy,
     ];
 
     /// Returns the name that the guide's tables use.
@@ -63,7 +72,23 @@ impl Agent {
             Agent::PythonPackage => "Python",
             Agent::Go | Agent::GoOldest => "Go",
             Agent::Browser => "JavaScript",
+            Agent::Render => "render",
+            Agent::RustCopy => "Rust's copy",
+            Agent::PythonCopy => "Python's copy",
+            Agent::GoCopy => "Go's copy",
         }
+    }
+
+    /// Returns whether the agent has a copy in memory. It writes a single file, with a line for each key: the key without
+    /// the prefix, and the value, both in base64.
+    ///
+    /// A copy has no position, so a new process would know nothing of the scene. It is therefore paused where the other
+    /// agents are killed.
+    pub(super) fn is_copy(self) -> bool {
+        matches!(
+            self,
+            Agent::Render | Agent::RustCopy | Agent::PythonCopy | Agent::GoCopy
+        )
     }
 
     /// Returns whether the agent uses `/watch`. It then prints a line with the endpoint's address after each failed
@@ -123,12 +148,25 @@ impl AgentProcess {
             Agent::PythonPackage => command
                 .arg(std::env::var_os(PYTHON).context(PYTHON)?)
                 .arg("../../../crates/python/examples/agent.py"),
-            Agent::Go => command.arg(build_go("examples", "go-agent")?),
-            Agent::GoOldest => command.arg(build_go(".", "go-agent-oldest")?),
+            Agent::Go => command.arg(build_go("examples", "agent", "go-agent")?),
+            Agent::GoOldest => command.arg(build_go(".", "agent", "go-agent-oldest")?),
             Agent::Browser => {
                 let chromium = std::env::var_os(CHROMIUM).context(CHROMIUM)?;
                 add_browser_flags(command.arg(chromium), dir)
             }
+            Agent::Render => command.arg(programs::stentorctl()).args([
+                "render",
+                PREFIX,
+                "--settle=20ms",
+                "--template",
+                COPY_TEMPLATE,
+                "--output",
+            ]),
+            Agent::RustCopy => command.arg(env!("CARGO_BIN_EXE_copy-agent")),
+            Agent::PythonCopy => command
+                .arg(std::env::var_os(PYTHON).context(PYTHON)?)
+                .arg("../../../crates/python/tests/copy_agent.py"),
+            Agent::GoCopy => command.arg(build_go("examples", "copyagent", "go-copy-agent")?),
         };
         match agent {
             Agent::Browser => {
@@ -149,14 +187,27 @@ impl AgentProcess {
     /// Kills the agent if it runs, and starts it with an empty log.
     pub(super) fn restart(&mut self) -> Result<()> {
         self.check_alive()?;
-        self.kill();
+        if self.agent.is_copy() && self.child.is_some() {
+            return self.signal(Signal::CONT);
+        }
+        self.end();
 
         let log = File::create(self.directory.path().join("log"))?;
         self.child = Some(self.command.stdout(log.try_clone()?).stderr(log).spawn()?);
         Ok(())
     }
 
+    /// Kills the agent, or pauses it if it [is a copy](Agent::is_copy).
     pub(super) fn kill(&mut self) {
+        if self.agent.is_copy() {
+            // It fails only if the agent isn't running.
+            let _ = self.signal(Signal::STOP);
+        } else {
+            self.end();
+        }
+    }
+
+    fn end(&mut self) {
         // Both fail only if the agent has already ended.
         let _ = self.signal(Signal::KILL);
         if let Some(mut child) = self.child.take() {
@@ -178,7 +229,7 @@ impl AgentProcess {
             return Ok(false);
         }
 
-        self.kill();
+        self.end();
         self.restart()?;
         Ok(true)
     }
@@ -199,8 +250,12 @@ impl AgentProcess {
 
     /// Fails if the agent has started the task of another cluster.
     pub(super) fn check_own_cluster(&self) -> Result<()> {
+        // This runs at each poll, so it doesn't decode a copy's file.
+        let encoded = BASE64_STANDARD.encode(FOREIGN_TASK);
+        let has_task = self.agent.is_copy()
+            && fs::read_to_string(self.state()).is_ok_and(|file| file.contains(&encoded));
         ensure!(
-            self.logged(FOREIGN_TASK) == 0,
+            !has_task && self.logged(FOREIGN_TASK) == 0,
             "the {:?} agent has started the task of another cluster:\n{}",
             self.agent,
             self.log()
@@ -223,12 +278,26 @@ impl AgentProcess {
         if self.agent == Agent::Browser {
             return self.tasks_of_browser();
         }
+        if self.agent.is_copy() {
+            return self.tasks_of_copy();
+        }
 
         let mut tasks = Tasks::new();
         for file in fs::read_dir(self.state().join("tasks")).ok()? {
             let file = file.ok()?;
             let value = fs::read(file.path()).ok()?;
             tasks.insert(file.file_name().display().to_string(), to_text(&value));
+        }
+        Some(tasks)
+    }
+
+    fn tasks_of_copy(&self) -> Option<Tasks> {
+        let mut tasks = Tasks::new();
+        for line in fs::read_to_string(self.state()).ok()?.lines() {
+            let (rest, value) = line.split_once(' ')?;
+            if let Some(name) = task_name(&BASE64_STANDARD.decode(rest).ok()?) {
+                tasks.insert(name, to_text(&BASE64_STANDARD.decode(value).ok()?));
+            }
         }
         Some(tasks)
     }
@@ -249,6 +318,9 @@ impl AgentProcess {
 
     /// Returns whether the agent would still have a position if it were killed now.
     pub(super) fn has_position(&self) -> bool {
+        if self.agent.is_copy() {
+            return true;
+        }
         if self.agent != Agent::Browser {
             // The position of a reset would only begin that reset again.
             let position = fs::read_to_string(self.state().join("position"));
@@ -266,6 +338,11 @@ impl AgentProcess {
     /// Fails if other users have access to the agent's state, or if it has printed a position.
     pub(super) fn check_private(&mut self) -> Result<()> {
         let agent = self.agent;
+        if agent.is_copy() && agent != Agent::Render {
+            // These write their file only for the test.
+            return Ok(());
+        }
+
         for path in paths_below(&self.state()) {
             // The agent may have renamed the file meanwhile.
             if let Ok(metadata) = path.metadata() {
@@ -289,7 +366,7 @@ impl AgentProcess {
         Ok(())
     }
 
-    /// Returns the directory that the agent creates for its tasks and its position.
+    /// Returns the directory that the agent creates for its tasks and its position, or the file of a copy.
     fn state(&self) -> PathBuf {
         self.directory.path().join("state")
     }
@@ -297,7 +374,7 @@ impl AgentProcess {
 
 impl Drop for AgentProcess {
     fn drop(&mut self) {
-        self.kill();
+        self.end();
     }
 }
 
@@ -310,9 +387,9 @@ fn paths_below(path: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Builds the Go agent with the dependencies of a module in `go/`. The settings are those of `cargo xtask peers`, which
+/// Builds an example in Go with the dependencies of a module in `go/`. The settings are those of `cargo xtask peers`, which
 /// has compiled the newest dependencies for etcdctl.
-fn build_go(module: &str, name: &str) -> Result<PathBuf> {
+fn build_go(module: &str, example: &str, name: &str) -> Result<PathBuf> {
     // All tests share the program, so that only the first one has to link it.
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let lock = File::create(program.with_extension("lock"))?;
@@ -321,7 +398,10 @@ fn build_go(module: &str, name: &str) -> Result<PathBuf> {
     let library = Path::new(GO_LIBRARY).canonicalize()?;
     let output = Command::new("go")
         .args(["build", "-trimpath", "-buildvcs=false", "-ldflags=-s", "-o"])
-        .args([&program, &library.join("examples/agent/main.go")])
+        .args([
+            &program,
+            &library.join(format!("examples/{example}/main.go")),
+        ])
         .env("CGO_ENABLED", "0")
         .current_dir(library.join(module))
         .output()?;

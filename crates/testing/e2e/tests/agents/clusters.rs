@@ -216,7 +216,7 @@ pub(super) async fn a_move_from_etcd(mut stage: Stage) -> Result<()> {
     // The log of an agent begins at its last start.
     for (index, agent) in fleet.agents.iter().enumerate() {
         ensure!(
-            agent.logged("start steady") == usize::from(index < running),
+            agent.agent.is_copy() || agent.logged("start steady") == usize::from(index < running),
             "the {:?} agent has listed its tasks again:\n{}",
             agent.agent,
             agent.log()

@@ -60,7 +60,7 @@ pub(super) async fn unusual_keys(stage: Stage) -> Result<()> {
     }
     fleet
         .wait_for_each("reported both skipped keys", |agent| {
-            agent.logged("skipping") >= skipped.len()
+            agent.agent.is_copy() || agent.logged("skipping") >= skipped.len()
         })
         .await?;
 

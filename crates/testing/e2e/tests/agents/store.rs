@@ -325,13 +325,17 @@ impl Store {
 
         let mut tasks = Tasks::new();
         for pair in pairs {
-            let name = name_of(&pair.key()[PREFIX.len()..]);
-            if (1..=255).contains(&name.len()) {
+            if let Some(name) = task_name(&pair.key()[PREFIX.len()..]) {
                 tasks.insert(name, to_text(pair.value()));
             }
         }
         Ok(tasks)
     }
+}
+
+/// Returns the name of the task whose key is the prefix followed by `rest`, or `None` if agents skip that key.
+pub(super) fn task_name(rest: &[u8]) -> Option<String> {
+    Some(name_of(rest)).filter(|name| (1..=255).contains(&name.len()))
 }
 
 fn configure(server: &mut Server, member: usize, setup: Setup, secrets: &Path) {
