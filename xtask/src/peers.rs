@@ -14,13 +14,13 @@ use crate::{conda, machine, packages, postgresql};
 pub(crate) const USAGE: &str = "[NAME...]
 
 Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-agents, go-client, go-lists, go-watcher, grpcio,
-kine, kwok, patroni, pgbouncer, pgpool, postgresql and rabbitmq.
+kine, kwok, nginx, patroni, pgbouncer, pgpool, postgresql and rabbitmq.
 etcd 3.6 and 3.7, kine, kwok and the Go clients are compiled, which needs Go and takes minutes.
 kwok, which comes with the control plane of Kubernetes, and rabbitmq need micromamba.
 `cargo xtask test --ci` uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
-pub(crate) const DOWNLOADED: [&str; 3] = ["etcd-3.5", "pgbouncer", POSTGRESQL];
+pub(crate) const DOWNLOADED: [&str; 4] = ["etcd-3.5", "nginx", "pgbouncer", POSTGRESQL];
 
 const POSTGRESQL: &str = "postgresql";
 
@@ -116,6 +116,13 @@ const PEERS: &[Peer] = &[
         version: "0.8.0",
         install: |dir, _| kwok(dir),
         files: &[("KWOK", "")],
+    },
+    // The guide to configuration renders its settings.
+    Peer {
+        name: "nginx",
+        version: "1.22",
+        install: |dir, _| unpack(dir, &["nginx"]).map(drop),
+        files: &[("NGINX", "unpacked/usr/sbin/nginx")],
     },
     Peer {
         name: "patroni",

@@ -17,13 +17,19 @@ pub(crate) const USAGE: &str = "[--release] [--wheel-only [--target TRIPLE]] [PY
 Installs the wheel in a new virtual environment, target/python/venv, checks its style and type hints, and runs pytest
 against Stentor and all installed versions of etcd. Needs Python 3.15 or later as `python3`.";
 
+/// The Flask app of the guide to configuration, which is checked with the package.
+const GUIDE_APP: &str = "../../docs/guides/configuration/app.py";
+
 /// The checks that need no server: a name, and a module with its arguments.
 const CHECKS: [(&str, &[&str]); 4] = [
-    ("Python format", &["ruff", "format", "--diff", "--quiet"]),
-    ("Python lint", &["ruff", "check"]),
+    (
+        "Python format",
+        &["ruff", "format", "--diff", "--quiet", ".", GUIDE_APP],
+    ),
+    ("Python lint", &["ruff", "check", ".", GUIDE_APP]),
     (
         "Python types",
-        &["mypy", "--strict", "python/stentor", "examples"],
+        &["mypy", "--strict", "python/stentor", "examples", GUIDE_APP],
     ),
     ("Python stubs", &["mypy.stubtest", "stentor._native"]),
 ];
@@ -56,6 +62,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     }
 
     peers::install("etcd-3.5")?;
+    peers::install("nginx")?;
     let mut tests = environment.tests();
     tests.envs(peers::variables()?).envs(missing_programs()?);
     machine::run(tests.args(args.rest()))
