@@ -97,7 +97,8 @@ class AsyncChanges(AsyncStream[set[bytes]]):
     aclose = close
 
 
-class _BaseCopy[T](Mapping[bytes, T]):
+# Keys come back as bytes. With that type here, type checkers would refuse `"key" in copy`.
+class _BaseCopy[T](Mapping[Any, T]):
     def __init__(self, start: Callable[[], Reflector], decode: Callable[[bytes], T]) -> None:
         if decode is str:
             raise TypeError("decode=str would return b'...' as text: pass bytes.decode")
