@@ -168,8 +168,7 @@ fn same_file(one: &std::path::Path, other: &std::path::Path) -> bool {
 }
 
 async fn read_once(prefixes: &[Bytes], session: &Session) -> Result<Pairs> {
-    let client = session.long_running().client()?;
-    with_spinner("reading the keys", source::read(&client, prefixes)).await
+    source::read(&session.long_running().client()?, prefixes).await
 }
 
 /// Updates the target after each burst of changes, and after a failure. Returns only if the keys can't be followed.

@@ -9,6 +9,7 @@ use stentor_client::{Client, ErrorKind, KeyRange, KeyValue, Reflector, Revision,
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::failure::{CliFailure, Result};
+use crate::progress;
 
 /// Values by their keys.
 pub(super) type Pairs = BTreeMap<Bytes, Bytes>;
@@ -16,14 +17,19 @@ pub(super) type Pairs = BTreeMap<Bytes, Bytes>;
 /// How many times the quiet time a burst of changes can delay the file.
 const MAX_SETTLE_FACTOR: u32 = 10;
 
-/// Reads the prefixes from the store, at its current revision.
+/// Reads the prefixes from the store, at its current revision. Shows the progress on a terminal.
 pub(super) async fn read(client: &Client, prefixes: &[Bytes]) -> Result<Pairs> {
+    let counter = progress::counter("keys read");
     let mut pairs = Pairs::new();
     let mut revision = Revision::ZERO;
+
     for prefix in prefixes {
-        let listing = client.list(KeyRange::prefix(prefix)).at(revision).await?;
-        revision = listing.revision();
-        pairs.extend(listing.into_iter().map(KeyValue::into_parts));
+        let mut pages = client.list(KeyRange::prefix(prefix)).at(revision).pages();
+        while let Some(page) = pages.next().await {
+            pairs.extend(page?.into_iter().map(KeyValue::into_parts));
+            counter.set_position(pairs.len() as u64);
+        }
+        revision = pages.revision();
     }
     Ok(pairs)
 }
