@@ -62,6 +62,12 @@ pub(crate) fn shell(bytes: &[u8]) -> String {
     }
 }
 
+/// Quotes a key as the last argument of a suggested command, in such a way that it can't be taken for a flag.
+pub(crate) fn last_argument(key: &[u8]) -> String {
+    let dashes = if key.starts_with(b"-") { "-- " } else { "" };
+    format!("{dashes}{}", shell(key))
+}
+
 /// Quotes any bytes as `$'...'`, with octal escapes.
 fn dollar_quoted(bytes: &[u8]) -> String {
     let mut out = "$'".to_owned();

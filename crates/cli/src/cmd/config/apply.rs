@@ -237,8 +237,7 @@ async fn report(
     session: &Session,
 ) -> Result<()> {
     let count = format_key_count(plan.applied());
-    let dashes = if prefix.starts_with(b"-") { "-- " } else { "" };
-    let keys = format!("--prefix {dashes}{}", escape::shell(prefix));
+    let keys = format!("--prefix {}", escape::last_argument(prefix));
 
     let undo = match revisions {
         [] => return Ok(()),

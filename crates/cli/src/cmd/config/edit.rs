@@ -121,7 +121,7 @@ impl Draft {
     }
 
     fn remove(self) {
-        // Nothing is lost if the file stays.
+        // A draft that can't be removed is private and harmless, so that isn't worth an error.
         let _ = fs::remove_dir_all(self.folder);
     }
 
@@ -135,8 +135,7 @@ impl Draft {
         };
 
         let file = quote_path(&file);
-        let dashes = if key.starts_with(b"-") { "-- " } else { "" };
-        let put = session.command_line(&format!("put {dashes}{}", escape::shell(key)));
+        let put = session.command_line(&format!("put {}", escape::last_argument(key)));
         eprintln!(
             "Your text is in {file}. To save it, whatever the key has then:\n  {put} < {file}"
         );
@@ -185,7 +184,7 @@ async fn run_editor(file: &Path) -> Result<()> {
     }
 }
 
-/// Writes the value unless the key has changed, and shows what was written, or what somebody else has written.
+/// Writes the value and shows the difference. If the key has changed meanwhile, shows that change and fails.
 async fn save(
     client: &Client,
     key: &Bytes,

@@ -11,7 +11,7 @@ use super::Values;
 use crate::escape;
 use crate::failure::{CliFailure, Exit, Result, io_text};
 
-/// How the content of a file becomes a value.
+/// Says whether the files of a folder are stored as normalized text or byte for byte.
 #[derive(Clone, Copy)]
 pub(super) enum Content {
     /// Text gives the same value whichever editor has saved it; see [`as_typed`].
@@ -45,14 +45,14 @@ struct FolderReader<'a> {
 }
 
 impl FolderReader<'_> {
-    /// Reads a folder whose files get names that begin with `start`.
+    /// Reads the files in and below a folder. `start` is the path of that folder within the root.
     fn read_folder(&mut self, folder: &Path, start: &[u8]) -> Result<()> {
         let entries = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         for entry in entries.map_err(|error| read_failure(folder, &error))? {
             let file_name = entry.file_name();
             let path = entry.path();
             if is_litter(&file_name.to_string_lossy()) {
-                // Nobody expects git's files in the store.
+                // Don't report git's own files, since every checkout has them.
                 if !file_name.as_encoded_bytes().starts_with(b".git") {
                     eprintln!(
                         "Ignoring {}.",

@@ -109,14 +109,9 @@ impl RestoreKeysArgs {
     /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
     fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
         let prefix = if self.prefix { " --prefix" } else { "" };
-        let dashes = if self.key.as_encoded_bytes().starts_with(b"-") {
-            " --"
-        } else {
-            ""
-        };
         session.command_line(&format!(
-            "restore-keys {flags}--at {at}{prefix}{dashes} {}",
-            escape::shell(self.key.as_encoded_bytes())
+            "restore-keys {flags}--at {at}{prefix} {}",
+            escape::last_argument(self.key.as_encoded_bytes())
         ))
     }
 }

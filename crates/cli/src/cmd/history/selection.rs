@@ -42,8 +42,7 @@ impl KeySelection {
             _ => "",
         };
 
-        let dashes = if key.starts_with(b"-") { " --" } else { "" };
-        format!("{flag}{dashes} {}", escape::shell(&key))
+        format!("{flag} {}", escape::last_argument(&key))
     }
 
     /// Explains an empty result that may be due to a missing `--prefix`.

@@ -226,14 +226,9 @@ fn changed_again_failure(change: &Difference, revision: Revision, session: &Sess
         None => "deleted".to_owned(),
     };
 
-    let dashes = if change.key().starts_with(b"-") {
-        "-- "
-    } else {
-        ""
-    };
-    let key = crate::escape::shell(change.key());
+    let key = crate::escape::last_argument(change.key());
     let restore = session.command_line(&format!(
-        "restore-keys --values --at {} {dashes}{key}",
+        "restore-keys --values --at {} {key}",
         revision.previous()
     ));
 

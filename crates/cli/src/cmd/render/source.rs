@@ -14,7 +14,7 @@ use crate::progress;
 /// Values by their keys.
 pub(super) type Pairs = BTreeMap<Bytes, Bytes>;
 
-/// How many times the quiet time a burst of changes can delay the file.
+/// Limit of the delay that a burst of changes can cause, as a multiple of `--settle`.
 const MAX_SETTLE_FACTOR: u32 = 10;
 
 /// Reads the prefixes from the store, at its current revision. Shows the progress on a terminal.

@@ -20,7 +20,7 @@ const MAX_SIMPLE_KEY_BYTES: usize = 1_000;
 /// Number of bytes in a line of base64, which then has 76 characters.
 const BASE64_LINE_BYTES: usize = 57;
 
-/// Why a text is no document.
+/// An error in a document, with the number of its line.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("line {line}: {problem}")]
 pub(super) struct InvalidDocument {
@@ -113,7 +113,7 @@ fn is_plain(text: &str) -> bool {
         && text.chars().all(is_printable)
 }
 
-/// Returns whether a text has several lines, and can stand below its name as it is.
+/// Returns whether a value can be written as a YAML block, which has no escapes and loses unusual white space.
 fn fits_block(text: &str) -> bool {
     text.contains('\n')
         && !text.starts_with([' ', '\t', '\n'])
@@ -140,7 +140,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// Returns whether somebody has probably written a key in place of a name.
+/// Returns whether a name seems to include the prefix, which `apply` would then add a second time.
 fn looks_like_whole_key(name: &[u8], prefix: &[u8]) -> bool {
     !prefix.is_empty()
         && (name.starts_with(prefix) || (name.starts_with(b"/") && prefix.ends_with(b"/")))
